@@ -70,7 +70,8 @@ class NodeOptions:
     signal_grace_s: float = SIGNAL_GRACE_S
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
-    net_address: str | None = None  # None: the advertised address
+    net_address: str | None = None  # None: the networks of the controller and the job
+    net_traffic_class: int | None = None
     net_port: int = 0
     mirror_memory_bytes: int = 0
     drained_exit_code: int = 0
@@ -366,6 +367,7 @@ def _common_node_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
         "signals": settings["signals_to_handle"],
         "numa_binding": settings["numa_binding"],
         "net_address": settings["net_address"],
+        "net_traffic_class": settings["net_traffic_class"],
         "net_port": settings["net_port"],
         "join_timeout_s": settings["join_timeout"],
         "isolation_timeout_s": settings["isolation_timeout"],

@@ -283,6 +283,11 @@ def address(text: str) -> str:
     return bare
 
 
+def addresses(text: str) -> str:
+    """Parse a comma-separated list of what `address` accepts."""
+    return ",".join(map(address, text.split(",")))
+
+
 def web_address(text: str) -> str:
     """Parse a webhook URL."""
     parts = urlsplit(text)

@@ -734,10 +734,20 @@ SETTINGS = (
         name="net-address",
         group=Group.MONITORING,
         commands=NODE_COMMANDS,
-        parse=parsers.address,
+        parse=parsers.addresses,
         metavar="ADDR",
-        unset="the advertised address",
-        description="This node's address on the network that --net-monitor probes.",
+        unset="the controller's network, and those of gloo and NCCL",
+        description="Networks that --net-monitor probes: a comma-separated list of this node's interfaces, "
+        "subnets or addresses.",
+    ),
+    Setting(
+        name="net-traffic-class",
+        group=Group.MONITORING,
+        commands=NODE_COMMANDS,
+        parse=parsers.integer(0, 255),
+        metavar="N",
+        unset="NCCL_IB_TC on RDMA ports, otherwise 0",
+        description="Traffic class of the probes on the job's networks: 4 times the DSCP, plus the ECN bits.",
     ),
     Setting(
         name="net-port",

@@ -34,8 +34,8 @@ def collector(fleet):
 def step(fleet, collector, change, **problems):
     """Run one window in which `change` replaces h1's report, or drops it by returning None."""
     reports = fleet.exchange(collector.plans(fleet.hosts))
-    reports["h1"] = change(reports["h1"])
-    collector.ingest({host: report for host, report in reports.items() if report}, now=99.0, **problems)
+    reports["h1"] = [change(*reports["h1"])]
+    collector.ingest({host: report for host, report in reports.items() if all(report)}, now=99.0, **problems)
 
 
 def pairs(collector):
@@ -66,7 +66,7 @@ def test_delays_are_on_corrected_clocks(collector):
 
 def test_plans_carry_the_drift_relative_to_each_peer(fleet, collector):
     expected = fleet.drift_ppb["h1"] - fleet.drift_ppb["h2"]
-    assert collector.plans(fleet.hosts)["h1"].drift_ppb["h2"] == pytest.approx(expected, abs=20)
+    assert collector.plans(fleet.hosts)["h1"][0].drift_ppb["h2"] == pytest.approx(expected, abs=20)
 
 
 def test_standing_queue_counts_as_queueing_in_its_direction_only(fleet, collector):
@@ -78,7 +78,9 @@ def test_standing_queue_counts_as_queueing_in_its_direction_only(fleet, collecto
 
 def test_lasting_delay_stops_counting_as_queueing(fleet, collector):
     reports = fleet.exchange(collector.plans(fleet.hosts))
-    short = next(join_reports(reports, collector.summary().clocks))
+    short = next(
+        join_reports({host: report for host, (report,) in reports.items()}, collector.summary().clocks)
+    )
     matrix = Matrix()
     matrix.update([short])
     cells = [matrix.update([replace(short, base_ns=10**6)])[0] for _ in range(2 * FLOOR_WINDOWS)]
@@ -170,7 +172,7 @@ def test_extreme_values_in_one_report_do_not_stop_the_others(fleet, collector):
         for name in EMPTY:
             to_json(collector.document(name))
         assert pairs(collector)["h2", "h4"]["p50_ns"] == pytest.approx(DELAY_NS + EXCESS_NS[1], abs=1000)
-    for plan in collector.plans(fleet.hosts).values():
+    for (plan,) in collector.plans(fleet.hosts).values():
         decode_plan(encode_plan(plan))
 
 
@@ -180,7 +182,7 @@ def test_silent_host_leaves_the_mesh_and_a_departed_one_the_documents(fleet, col
         step(fleet, collector, lambda report: None)
     fleet.hosts.remove("h5")
     plans = collector.plans(fleet.hosts)
-    assert [peer.host for peer in plans["h0"].peers] == ["h2", "h3", "h4"]
+    assert [peer.host for peer in plans["h0"][0].peers] == ["h2", "h3", "h4"]
     assert not collector.summary().hosts["h1"].reporting
     assert "h5" not in collector.summary().hosts
 
@@ -208,7 +210,7 @@ def test_blocked_probes_give_a_warning(fleet, collector):
 
 def test_window_grows_with_the_fleet_and_on_a_slow_machine():
     assert [choose_window_s(hosts) for hosts in (2, 256, 1024)] == [2, 2, 7]
-    assert Collector().plans(["h0"], busy_s=3.0)["h0"].window_s == 9
+    assert Collector().plans(["h0"], busy_s=3.0)["h0"][0].window_s == 9
     fixed = Collector(window_s=1.0)
-    assert fixed.plans(["h0"], busy_s=3.0)["h0"].window_s == 1
+    assert fixed.plans(["h0"], busy_s=3.0)["h0"][0].window_s == 1
     assert "raise --net-window" in fixed.warnings()[0]
