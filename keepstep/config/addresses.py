@@ -1,4 +1,4 @@
-"""Parse endpoints, and resolve host names to addresses of this machine.
+"""Parse endpoints, and resolve host names, interfaces and subnets to addresses of this machine.
 
 A name may resolve to several addresses of any family. Nothing here listens or connects.
 """
@@ -7,9 +7,16 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from keepstep.config.interfaces import (
+    configured_interfaces,
+    describe_interfaces,
+    is_subnet,
+    select_interfaces,
+)
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address, parse_address
 
@@ -104,8 +111,24 @@ def addresses_of(host: str) -> list[tuple[socket.AddressFamily, tuple[object, ..
     return sorted(unique, key=lambda one: is_loopback(str(one[1][0])))
 
 
+def interface_address(text: str, flag: str) -> str | None:
+    """Return this machine's address on an interface or in a subnet, or None if `text` is neither.
+
+    Raises UsageError for a subnet in which this machine has no address.
+    """
+    if not is_address(text) and (selected := select_interfaces(text)):
+        return max(selected, key=lambda entry: entry.is_up).address
+    if is_subnet(text):
+        raise UsageError(
+            f"{flag} {text} contains no address of this machine, which has {describe_interfaces()}"
+        )
+    return None
+
+
 def own_address(host: str, flag: str) -> str:
-    """Resolve `host` to an address of this machine. Raises UsageError if it has none."""
+    """Resolve an address, interface, subnet or host name to an address of this machine. Raises UsageError."""
+    if (selected := interface_address(host, flag)) is not None:
+        return selected
     if is_wildcard(host):
         raise UsageError(
             f"{flag} {host} is not an address that other nodes can reach: use one of this machine's addresses"
@@ -113,7 +136,10 @@ def own_address(host: str, flag: str) -> str:
     try:
         candidates = addresses_of(host)
     except OSError:
-        raise UsageError(f"{flag} {host} is neither an address nor a resolvable name") from None
+        raise UsageError(
+            f"{flag} {host} is neither an address, a resolvable name nor an interface with an address: "
+            f"this machine has {describe_interfaces()}"
+        ) from None
     for family, address in candidates:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             try:
@@ -127,6 +153,32 @@ def own_address(host: str, flag: str) -> str:
         f"{flag} {what} is not an address of this machine: workers must listen on it, so the external "
         "address of a NAT router does not work"
     )
+
+
+def training_address(
+    control_address: str, environ: Mapping[str, str], log_line: Callable[[str, str], None]
+) -> str:
+    """Return the address for gloo, mirrors and state transfers of a node without --advertise.
+
+    That is the first working interface that gloo's or else NCCL's setting selects, and otherwise
+    `control_address`, the node's address on the controller's network. A job on loopback stays there.
+    """
+    if is_loopback(control_address):
+        return control_address
+    for setting, selected in configured_interfaces(environ).items():
+        for entry in selected:
+            if entry.is_up and not is_loopback(entry.address):
+                log_line(
+                    f"gloo, mirrors and state transfers use {entry.name} ({entry.address}), from {setting}",
+                    "info",
+                )
+                return entry.address
+        log_line(
+            f"ignoring {setting}, which selects no interface that other nodes can reach: "
+            f"this machine has {describe_interfaces()}",
+            "warning",
+        )
+    return control_address
 
 
 def node_name(address: str) -> str:

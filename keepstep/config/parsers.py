@@ -15,6 +15,7 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from keepstep.config.addresses import Endpoint, parse_endpoint
+from keepstep.config.interfaces import is_subnet
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.inputs import quantities
 from keepstep.inputs.messages import quoted
@@ -276,10 +277,10 @@ def job_name(text: str) -> str:
 
 
 def address(text: str) -> str:
-    """Parse an address or host name of this machine."""
+    """Parse an address, interface, subnet or host name of this machine."""
     bare = text.strip().removeprefix("[").removesuffix("]")
-    if not bare or any(c.isspace() or c in "/,[]" for c in bare):
-        raise ValueError(f"must be an address of this machine, not {quoted(text)}")
+    if not is_subnet(bare) and (not bare or any(c.isspace() or c in "/,[]" for c in bare)):
+        raise ValueError(f"must be an address of this machine, an interface or a subnet, not {quoted(text)}")
     return bare
 
 
