@@ -61,6 +61,8 @@ class MirrorChanged(ResentEvent):
         step_bytes: The traffic per step.
         interval: The steps in which the whole state is refreshed. 1 is a full snapshot per step.
         required: The rank has state that its replicas lack, and needs a mirror from now on.
+        delay_percent: How much longer a step takes because it waits for the mirror. 0 unless that exceeds 5%.
+        bytes_per_s: The rate of sending during that measurement.
     """
 
     worker: int
@@ -73,3 +75,5 @@ class MirrorChanged(ResentEvent):
     step_bytes: int = 0
     interval: int = 0
     required: bool = False
+    delay_percent: int = 0
+    bytes_per_s: int = 0

@@ -20,7 +20,7 @@ MAX_SECONDS = 1e9
 # Upper bounds by field name.
 _SCALAR_LIMITS: dict[str, float] = {
     **dict.fromkeys(("step", "published", "recomputed", "target", "replayed", "interval"), MAX_STEPS),
-    **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes"), MAX_BYTES),
+    **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes", "bytes_per_s"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds", "stall_s"), MAX_SECONDS),
 }
 _PER_WORKER_LIMITS: dict[str, float] = {

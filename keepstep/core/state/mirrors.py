@@ -44,6 +44,7 @@ class Mirrors:
         retry_s: When the ranks in `unreachable_s` are next checked.
         summarized: Whether memory and traffic have been logged.
         logged_step_bytes: The traffic per rank that this controller has last logged.
+        logged_delay_percent: The delay of steps that it has last logged.
         outage: Whether a loss of coverage has been logged, and its end has not.
         saved_uncovered: Whether the ledger lists an assigned mirror as incomplete.
     """
@@ -62,6 +63,7 @@ class Mirrors:
     retry_s: float = 0.0
     summarized: bool = False
     logged_step_bytes: int = 0
+    logged_delay_percent: int = 0
     outage: bool = False
     withdrawal_logged: bool = False
     saved_uncovered: bool = False

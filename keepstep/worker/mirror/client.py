@@ -141,7 +141,7 @@ class MirrorWriter:
         reason: The cause of the failure.
         entries: What the mirror holds after the last acknowledged change, oldest first. It is replaced, not modified.
         held_bytes: The mirror's memory as measured by the agent, and `peak_bytes` its maximum.
-        sent_bytes: The size of all acknowledged entries.
+        sent_bytes: The size of all acknowledged entries, and `sending_s` the time that they took.
     """
 
     def __init__(self, node: str, open_mirror: _Open) -> None:
@@ -149,6 +149,7 @@ class MirrorWriter:
         self.failure = self.reason = ""
         self.entries: dict[str, Entry] = {}
         self.held_bytes = self.peak_bytes = self.sent_bytes = 0
+        self.sending_s = 0.0
         self._connection = BulkConnection()
         self._changed = threading.Condition()
         self._queue: deque[tuple[MirrorPut, Iterable[Buffer]]] = deque()
@@ -253,7 +254,7 @@ class MirrorWriter:
             if self.failure:
                 return False
             request, parts = self._queue.popleft()
-        entry = request.entry
+        entry, began_s = request.entry, time.monotonic()
         self._connection.send_message(request)
         if entry is not None:
             send_body(self._connection, parts, entry.size_bytes, scratch)
@@ -266,6 +267,7 @@ class MirrorWriter:
             entries.pop(entry.key, None)
             entries[entry.key] = entry
             self.sent_bytes += entry.size_bytes
+            self.sending_s += time.monotonic() - began_s
         self._acknowledge(reply, entries)
         return True
 

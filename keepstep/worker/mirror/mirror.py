@@ -39,6 +39,8 @@ class Coverage:
     memory_bytes: int = 0
     step_bytes: int = 0
     interval: int = 0
+    delay_percent: int = 0
+    bytes_per_s: int = 0
 
 
 class ShardMirror:
@@ -367,8 +369,7 @@ class ShardMirror:
                 self._hook(member._optimizer_step_pre_hooks, self._before_inner_step)
         elif owner is not None and not deferred:
             self._observe(shard, owner, contents, check=False)
-        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached.memory_bytes)
-        self._uplink.recycle()
+        flushed = self._uplink.end_step(self._estimate.memory_bytes + self._attached.memory_bytes)
         self._report(flushed=flushed)
 
     def _before_optimizer(self, optimizer: Optimizer) -> None:
@@ -471,6 +472,8 @@ class ShardMirror:
             cost.memory_bytes + self._attached.memory_bytes,
             cost.traffic_bytes + self._attached.traffic_bytes,
             cost.period,
+            uplink.delay.percent,
+            uplink.delay.bytes_per_s,
         )
         if uplink.node and coverage != self.coverage:
             self.coverage = coverage

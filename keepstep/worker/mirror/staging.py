@@ -33,6 +33,8 @@ class Staged:
     buffer: Tensor | None
     packed: torch.cuda.Event | None = None
     abandoned: bool = False
+    device_wait_s: float = 0.0  # how long the sender waited for the step's kernels
+    device_busy_at_s: float = 0.0  # when they were last seen running
 
     @property
     def size_bytes(self) -> int:
@@ -51,7 +53,8 @@ class Staged:
         yield from read_chunks(payload)
 
     def _await_packing(self, packed: torch.cuda.Event) -> None:
-        deadline_s = time.monotonic() + _COPY_TIMEOUT_S
+        began_s = time.monotonic()
+        deadline_s = began_s + _COPY_TIMEOUT_S
         try:
             torch.cuda.set_device(packed.device)  # a new thread would create a context on GPU 0
             tolerate_graph_capture()
@@ -59,6 +62,8 @@ class Staged:
                 if self.abandoned or time.monotonic() > deadline_s:
                     raise RuntimeError("it did not finish")
                 time.sleep(_POLL_S)
+                self.device_busy_at_s = time.monotonic()
+                self.device_wait_s = self.device_busy_at_s - began_s
         except RuntimeError as error:
             raise OSError(f"a copy on the GPU failed: {error}") from error
 

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
+from keepstep.core.text import size
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
+from keepstep.worker.mirror.delay import DelayMeter
 from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
 from keepstep.worker.mirror.staging import Staged, Stager
@@ -47,6 +49,8 @@ class Uplink:
         self.step = 0
         self.is_open = False
         self.peak_bytes = 0
+        self.delay = DelayMeter()
+        self._device_wait_s = 0.0
         self.obsolete: set[str] = set()  # nodes whose mirrors can go once this one is complete
         self._writer: MirrorWriter | None = None
         self._stager = Stager()
@@ -87,7 +91,7 @@ class Uplink:
         return self._put([data], len(data))
 
     def put_parts(self, parts: Sequence[TensorPart], *, key: str = "") -> tuple[str, Tensor]:
-        """Queue a copy of the parts. Returns its key and its payload, which is valid until `recycle`."""
+        """Queue a copy of the parts. Returns its key and its payload, which is valid until `end_step`."""
         staged, payload = self._stager.stage(parts)
         key = self._put(staged.chunks(), staged.size_bytes, key)
         self._sending.append((self._ticket, staged))
@@ -149,11 +153,26 @@ class Uplink:
         self.obsolete.clear()
         self._stored, self._foreign = self._stored | self._foreign, set()
 
-    def recycle(self) -> None:
-        """Reuse the memory of acknowledged entries. Call once per step, when no copies of parts are in use."""
+    def end_step(self, backlog_bytes: int) -> bool:
+        """Like `flush`, but also measure the wait and reuse the memory of acknowledged entries.
+
+        Call once per step, when no copies of parts are in use.
+        """
+        began_s = time.monotonic()
+        flushed = self.flush(backlog_bytes=backlog_bytes)
+        now_s, writer = time.monotonic(), self._writer
         self._stager.trim()
-        while self._sending and self._writer is not None and self._writer.done(self._sending[0][0]):
-            self._stager.release(self._sending.popleft()[1])
+        while self._sending and writer is not None and writer.done(self._sending[0][0]):
+            staged = self._sending.popleft()[1]
+            # Waiting for the step's own kernels is no delay.
+            began_s = max(began_s, staged.device_busy_at_s)
+            self._device_wait_s += staged.device_wait_s
+            self._stager.release(staged)
+        if flushed and writer is not None:
+            self.delay.add_step(
+                now_s, now_s - began_s, writer.sent_bytes, writer.sending_s - self._device_wait_s
+            )
+        return flushed
 
     def wake(self) -> None:
         if (writer := self._writer) is not None:
@@ -175,6 +194,7 @@ class Uplink:
             writer.close()
         self._sending.clear()
         self._indexes.clear()
+        self.delay.restart()
         self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
 
     def _put(self, chunks: Iterable[bytes | memoryview], size_bytes: int, key: str = "") -> str:
@@ -192,10 +212,16 @@ class Uplink:
             wanted = self.wanted
             return wanted is None or wanted.node != self.node or self._cancelled()
 
+        before_bytes = writer.sent_bytes
         if writer.wait(ticket, timeout_s, cancelled):
             return True
         if writer.failure:
             self.fail(writer.failure, writer.reason)
         elif not cancelled():
-            self.fail("unreachable", f"no acknowledgement within {timeout_s:.1f} s")
+            reason = f"no acknowledgement within {timeout_s:.1f} s"
+            if rate := round((writer.sent_bytes - before_bytes) / timeout_s):
+                reason += (
+                    f", at {size(rate)}/s; if that recurs, select a faster network with --advertise INTERFACE"
+                )
+            self.fail("unreachable", reason)
         return False

@@ -109,6 +109,8 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     if 0 < mirrors.logged_step_bytes < mirror.step_bytes / LOGGED_GROWTH:
         mirrors.logged_step_bytes = mirror.step_bytes
         state.log(f"rank {event.rank} now sends up to {size(mirror.step_bytes)} per step to its mirror")
+    if current and event.delay_percent > 2 * mirrors.logged_delay_percent:
+        _warn_slow(state, event)
     _report_coverage(state)
 
 
@@ -270,6 +272,23 @@ def _warn_uncovered(state: JobState, ranks: Sequence[int], why: str, now_s: floa
     state.log(
         f"no mirror covers {name_ranks(sorted(ranks))} ({why}): training continues, and the mirror is "
         "rebuilt in the background",
+        "warning",
+    )
+
+
+def _warn_slow(state: JobState, event: MirrorChanged) -> None:
+    """Log that steps wait for a mirror. One rank stands for all, since they wait for each other."""
+    state.mirrors.logged_delay_percent = event.delay_percent
+    if event.node == _node_of(state, event.rank):
+        target, fix = "its own agent", "Leave a CPU core free for the agent"
+    else:
+        address = state.peer_directory.peers().get(event.node, "").rpartition(":")[0]
+        target = f"{event.node} ({address})"
+        fix = "Select a faster network with GLOO_SOCKET_IFNAME or --advertise INTERFACE"
+    state.log(
+        f"mirrors delay each step by {event.delay_percent}%: rank {event.rank} sends up to {size(event.step_bytes)} "
+        f"per step to {target} at {size(event.bytes_per_s)}/s. {fix}, compute more per step, or give up "
+        "mirrors with --redundancy off",
         "warning",
     )
 
