@@ -47,6 +47,7 @@ from keepstep.core.events import Event, UsageRejected, WorkerExited
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -258,6 +259,8 @@ class Agent:
             node=self._config.node,
             slots=self._config.slots,
             pid=os.getpid(),
+            instance=process_instance(),
+            control_address=self._config.control_address,
             advertise=self._config.advertise,
             labels=self._config.labels,
             peer=self._peers.address,

@@ -37,6 +37,8 @@ class AgentConfig:
 
     Attributes:
         advertise: The address that the agent and its workers bind to and publish.
+        control_address: This node's address on the controller's network, if `advertise` is on another. A
+            controller that takes over here listens on it.
         peer_port: The port for connections from other nodes. 0 picks a free port.
         mirror_memory_bytes: The most that mirrors may use here. 0 leaves it to the available memory.
         labels: Placement labels such as "rack" and "zone".
@@ -70,6 +72,7 @@ class AgentConfig:
     slots: int
     run_dir: Path
     advertise: str = "127.0.0.1"
+    control_address: str = ""
     peer_port: int = 0
     mirror_memory_bytes: int = 0
     labels: Mapping[str, str] = field(default_factory=dict)

@@ -6,6 +6,7 @@ A name may resolve to several addresses of any family. Nothing here listens or c
 from __future__ import annotations
 
 import ipaddress
+import os
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -125,6 +126,14 @@ def interface_address(text: str, flag: str) -> str | None:
     return None
 
 
+def parse_bind(text: str) -> Endpoint:
+    """Like `parse_endpoint`, but the host may be an interface or a subnet. Raises UsageError too."""
+    for host in (text, text.rpartition(":")[0]):
+        if (address := interface_address(host.strip("[]"), "--bind")) is not None:
+            return parse_endpoint((f"[{address}]" if ":" in address else address) + text[len(host) :])
+    return parse_endpoint(text)
+
+
 def own_address(host: str, flag: str) -> str:
     """Resolve an address, interface, subnet or host name to an address of this machine. Raises UsageError."""
     if (selected := interface_address(host, flag)) is not None:
@@ -179,6 +188,23 @@ def training_address(
             "warning",
         )
     return control_address
+
+
+def node_addresses(
+    advertise: str | None, local_address: str, log_line: Callable[[str, str], None]
+) -> tuple[str, str]:
+    """Return a node's advertised address, and the one on which it would host a controller. Raises UsageError.
+
+    Args:
+        advertise: The value of --advertise. An address or host name is used for both purposes, as a node behind
+            NAT needs. An interface or subnet selects only the network for training.
+        local_address: The node's address on its connection to the controller.
+    """
+    if advertise is None:
+        return training_address(local_address, os.environ, log_line), local_address
+    address = own_address(advertise, "--advertise")
+    selects_network = interface_address(advertise, "--advertise") is not None and not is_loopback(address)
+    return address, local_address if selects_network and not is_loopback(local_address) else address
 
 
 def node_name(address: str) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.config import parsers
+from keepstep.config.addresses import parse_bind
 from keepstep.config.parsers import MAX_RANKS, SOURCES
 from keepstep.config.settings_file import read_settings_file
 from keepstep.core.timeouts import DRAIN
@@ -485,10 +486,10 @@ SETTINGS = (
         name="bind",
         group=Group.CLUSTER,
         commands=JOB_COMMANDS,
-        parse=parsers.endpoint,
+        parse=parse_bind,
         metavar="HOST:PORT",
         unset="--rdzv-endpoint on several nodes, otherwise a free port on 127.0.0.1",
-        description="Address on which the controller listens.",
+        description="Address on which the controller listens. HOST may be an interface or a subnet.",
     ),
     Setting(
         name="controller-port",
@@ -505,8 +506,9 @@ SETTINGS = (
         commands=NODE_COMMANDS,
         parse=parsers.address,
         metavar="ADDR",
-        unset="the local address that routes to the controller",
-        description="Address at which other nodes reach this node.",
+        unset="from GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME, else the address that routes to the controller",
+        description="Address, interface or subnet at which other nodes reach this node, for gloo, mirrors and "
+        "state transfers.",
     ),
     Setting(
         name="peer-port",

@@ -449,7 +449,7 @@ class Controller:
         for worker in hello.workers:
             self._places.setdefault(worker, (hello.node, -1))
         link = self._links.setdefault(hello.node, AgentLink(hello.node))
-        link.pid = hello.pid
+        link.instance = hello.instance
         link.reset_for_new_connection()  # the state machine resends what is needed when it processes AgentJoined
         self._shutdown.on_connected(hello.node)
         return link

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -23,6 +22,7 @@ from keepstep.core.types import Generation
 from keepstep.errors import KeepstepError, WireError
 from keepstep.ledger.store import Ledger, LedgerEntry, LedgerReader, row_of
 from keepstep.wire.codec import as_json, decode
+from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import AgentHello, Answer
 
 POLL_S = 0.5
@@ -33,6 +33,7 @@ LOG_AFTER_S = 5.0
 DISK_FULL_RETRY_S = 60.0  # time before retrying a node whose disk was full
 NO_REPLY_RETRY_S = 10.0  # time before retrying a node that did not accept entries
 COMMIT_TIMEOUT_S = 600.0  # matches how long a node continues without a controller
+MAX_REASONS = 4  # nodes named in a message
 MAX_BATCH_ENTRIES = 500  # entries per AppendEntries request
 CACHED_ENTRIES = 2000  # entries cached in memory; older ones are read from disk
 
@@ -102,7 +103,8 @@ class Replicator:
         self._nodes: dict[str, CandidateNode] = {}
         self._generation: Generation | None = None
         self._rank_nodes: set[str] = set()  # nodes with ranks
-        self._ineligible_until_s: dict[str, float] = {}  # nodes that could not start a controller
+        self._local_nodes: set[str] = set()  # nodes on the controller's machine
+        self._ineligible: dict[str, tuple[float, str]] = {}  # until when a node cannot be a follower, and why
         self._up_to_date_s: dict[str, float] = {}  # when each follower was last up to date, or was added
         self._recent: deque[LedgerEntry] = deque(maxlen=CACHED_ENTRIES)
         self._ledger_id = ""
@@ -110,6 +112,7 @@ class Replicator:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._released = asyncio.Event()
         self._logged: tuple[str, ...] | None = None
+        self._explained_nodes = 1  # a lack of failover is explained for two nodes, and again for three
         self._inherited = self.quorum.followers  # already logged by a previous controller
 
     # ---- called by the controller -----------------------------------------------------------------
@@ -119,11 +122,20 @@ class Replicator:
         `scope`).
         """
         host = str((scope.get("server") or ("",))[0])
-        if hello.peer.rpartition(":")[0].strip("[]") in ("", host) or hello.pid == os.getpid():
+        address = hello.peer.rpartition(":")[0].strip("[]")
+        is_local = host in (address, hello.control_address or address) or hello.instance == process_instance()
+        if is_local or not address:
+            self._local_nodes.add(hello.node)
             return
+        self._local_nodes.discard(hello.node)
+        if self._succession is None and len(self._nodes) == 1 and hello.node not in self._nodes:
+            self._log_line(
+                "no controller failover: --takeover-timeout is 0, so a failed controller must be restarted",
+                "info",
+            )
         place = tuple(hello.labels.get(key, "") for key in ("zone", "rack"))
         self._nodes[hello.node] = CandidateNode(peer=hello.peer, place=place)
-        self._ineligible_until_s.pop(hello.node, None)
+        self._ineligible.pop(hello.node, None)
 
     def announced(self, generation: Generation, places: Mapping[int, tuple[str, int]]) -> None:
         """Record which nodes run ranks. `places` maps each worker to its node and slot."""
@@ -144,6 +156,11 @@ class Replicator:
         self._recent.extend(entries)
         for entry in entries:
             apply_membership_change(self.quorum, entry)
+            # A node that only the controller can reach stays connected, but could not take part in an election.
+            if entry.kind == "note" and '"about":"node_lost"' in entry.body:
+                self._ineligible[entry.value()["node"]] = float("inf"), "cannot reach the other nodes"
+            elif entry.kind == "note" and '"about":"node"' in entry.body:
+                self._ineligible.pop(entry.value()["node"], None)
 
     async def wait_for_commit(self) -> None:
         """Wait until all written entries are committed, so that any later controller has them. Raises
@@ -221,11 +238,11 @@ class Replicator:
             if now_s - self._up_to_date_s.get(item, now_s) > FOLLOWER_TIMEOUT_S
         }
         connected = [name for name in self._nodes if self._connected(name) and name not in gone]
-        eligible = [name for name in connected if self._ineligible_until_s.get(name, now_s) <= now_s]
+        eligible = [name for name in connected if self._ineligible.get(name, (now_s,))[0] <= now_s]
         voters = quorum.next_voters(self._choose_followers(eligible), connected, gone)
         if voters is None:
             if not gone:
-                self._log_availability()
+                self._log_availability(eligible)
             return
         for newcomer in {*voters} - {*self.quorum.seats}:
             # Catch the node up first. A voter with an empty ledger would delay commits.
@@ -245,20 +262,43 @@ class Replicator:
         with_ranks = [name for name in ranked if name in self._rank_nodes]
         return choose_followers(with_ranks, [name for name in ranked if name not in self._rank_nodes])
 
-    def _log_availability(self) -> None:
+    def _log_availability(self, eligible: Sequence[str]) -> None:
         """Log whether failover is available, if that has changed."""
         followers, logged = self.quorum.followers, self._logged
         before = self._inherited if logged is None else logged
         self._logged = followers
+        nodes = min(len(self._nodes) + len(self._local_nodes), 3)
         if len(followers) > 1 and followers != logged:
             self._log_line(
                 f"if this controller fails, {join_with_or(followers)} will take over the job", "info"
             )
         elif len(followers) < 2 <= len(before):
             self._log_line(
-                "failover is no longer available: no other node can take over if this controller fails",
+                "failover is no longer available: no other node can take over if this controller fails, because "
+                f"{self._unavailable_reason(eligible)}",
                 "warning",
             )
+        elif len(followers) < 2 and self._explained_nodes < nodes:
+            level = "warning" if len(self._nodes) > 1 else "info"
+            self._log_line(f"no controller failover, because {self._unavailable_reason(eligible)}", level)
+        self._explained_nodes = max(self._explained_nodes, nodes)
+
+    def _unavailable_reason(self, eligible: Sequence[str]) -> str:
+        if len(eligible) > 1:
+            return "no rank runs on a machine that could take over"
+        reasons = [
+            f"{name} {self._ineligible[name][1] if name in self._ineligible and self._connected(name) else 'is unreachable'}"
+            for name in self._nodes
+            if name not in eligible
+        ]
+        reasons += [f"{name} is on the controller's machine" for name in sorted(self._local_nodes)]
+        if len(reasons) > MAX_REASONS:
+            reasons[MAX_REASONS:] = [f"{len(reasons) - MAX_REASONS} more"]
+        details = f" ({'; '.join(reasons)})" if reasons else ""
+        fix = ": add one with `keepstep agent --spare-node`" if len(self._nodes) < 2 else ""
+        return (
+            f"that needs two machines besides the controller's, and the job has {len(eligible)}{details}{fix}"
+        )
 
     def _connected(self, name: str) -> bool:
         return name in self._links and self._links[name].connected
@@ -303,7 +343,8 @@ class Replicator:
             kit = None if answer.ok else self._succession.kit  # large and constant, so send it only once
             if reply is None:
                 if name not in quorum.seats:
-                    self._ineligible_until_s[name] = time.monotonic() + NO_REPLY_RETRY_S
+                    reason = f"did not accept the ledger: {answer.detail or 'no valid reply'}"
+                    self._ineligible[name] = time.monotonic() + NO_REPLY_RETRY_S, reason
                     return
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -311,7 +352,10 @@ class Replicator:
                 quorum.answered(name, request, reply)
                 self._changed.notify_all()
             if not reply.written:
-                self._ineligible_until_s[name] = time.monotonic() + DISK_FULL_RETRY_S
+                self._ineligible[name] = (
+                    time.monotonic() + DISK_FULL_RETRY_S,
+                    "cannot write to its run directory",
+                )
                 if name not in quorum.seats:
                     quorum.held.pop(name, None)  # it must catch up again before it becomes a voter
                     return

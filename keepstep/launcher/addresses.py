@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from keepstep.config.addresses import is_address, is_loopback, is_wildcard, own_address
+from collections.abc import Callable
+
+from keepstep.config.addresses import is_address, is_loopback, is_wildcard, node_addresses, own_address
 from keepstep.config.options import NodeOptions, RunOptions
 from keepstep.controller.api.server import bind
 from keepstep.errors import UsageError
 from keepstep.launcher.prober import prober_address
 
 
-def advertised(options: RunOptions, bound: str) -> str:
-    """Return the address that this node's workers advertise. Raises UsageError if it is not reachable."""
+def advertised(options: RunOptions, bound: str, log_line: Callable[[str, str], None]) -> tuple[str, str]:
+    """Return the embedded agent's `node_addresses`. Raises UsageError if they are not reachable."""
     endpoint = options.endpoint
     if endpoint is None or options.node is None:
-        return bound
+        return bound, bound
     loops_back = is_loopback(bound) and not is_address(endpoint.host) and endpoint.host != "localhost"
     if loops_back and options.nnodes > 1:
         raise UsageError(
@@ -21,15 +23,16 @@ def advertised(options: RunOptions, bound: str) -> str:
             "node can reach: pass the machine's address to --rdzv-endpoint, or use --bind "
             "ADDRESS:PORT on this node"
         )
-    if options.node.advertise is not None:
-        return own_address(options.node.advertise, "--advertise")
     if not is_wildcard(bound):
-        return bound
+        return node_addresses(options.node.advertise, bound, log_line)
+    if options.node.advertise is not None:
+        address = own_address(options.node.advertise, "--advertise")
+        return address, address
     if is_wildcard(endpoint.host):
         raise UsageError(
             f"--bind {options.bind} does not determine this node's address: add --advertise ADDRESS"
         )
-    return own_address(endpoint.host, "--rdzv-endpoint")
+    return node_addresses(None, own_address(endpoint.host, "--rdzv-endpoint"), log_line)
 
 
 def check_ports_free(node: NodeOptions | None, advertise: str) -> None:

@@ -95,9 +95,10 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
             resumed.ledger.close()
         raise
     host, port = sock.getsockname()[:2]
+    notices: list[tuple[str, str]] = []
     try:
-        advertise = advertised(options, host)
-        check_ports_free(options.node, advertise)
+        addresses = advertised(options, host, lambda text, level: notices.append((text, level)))
+        check_ports_free(options.node, addresses[0])
         if resumed is None:
             run_dir.make()
         ledger = resumed.ledger if resumed is not None else Ledger(run_dir.ledger)
@@ -106,7 +107,9 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
         raise
     over = False
     try:
-        job = _Job(options, run_dir, ledger, (host, port), advertise, resumed, supervisor)
+        job = _Job(options, run_dir, ledger, (host, port), addresses, resumed, supervisor)
+        for text, level in notices:
+            job.terminal.log_line(text, level)
         named = options.endpoint or options.bind
         name = None if is_wildcard(named.host) else named.host
         app = build_app(
@@ -159,7 +162,7 @@ class _Job:
         run_dir: RunDirectory,
         ledger: Ledger,
         bound: tuple[str, int],
-        advertise: str,
+        addresses: tuple[str, str],
         resumed: resume.ResumedRun | None,
         supervisor: Supervisor | None = None,
     ) -> None:
@@ -167,7 +170,7 @@ class _Job:
         self._supervisor = supervisor
         self._bound = bound
         self._resumed = resumed
-        self._advertise = advertise
+        self._advertise, self._control_address = addresses
         self._run_dir = run_dir
         self._ledger = ledger
         self._started_s = time.monotonic()
@@ -317,6 +320,7 @@ class _Job:
                     self._advertise,
                     self._run_dir.path,
                     self.terminal.log_line,
+                    control_address=self._control_address,
                     embedded=True,
                     console=self._show,
                 )

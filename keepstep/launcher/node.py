@@ -17,7 +17,7 @@ from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.client.connect import ControllerInfo, NotReachable, check_agent_reachable, probe_controller
 from keepstep.config import gpu_count, numa
-from keepstep.config.addresses import Endpoint, node_name, own_address
+from keepstep.config.addresses import Endpoint, node_addresses, node_name
 from keepstep.config.node_rank import unique_name
 from keepstep.config.options import NodeOptions
 from keepstep.config.settings import STOP_SIGNALS
@@ -55,6 +55,8 @@ def agent_config(
     run_dir: Path,
     log_line: Callable[[str, str], None],
     /,
+    *,
+    control_address: str,
     **role: Any,
 ) -> AgentConfig:
     """Return an agent's configuration. `role` has the fields in which embedded and standalone agents differ."""
@@ -70,6 +72,7 @@ def agent_config(
         prober=build_prober(node, name, advertise, token, log_line),
         run_dir=run_dir,
         advertise=advertise,
+        control_address="" if control_address == advertise else control_address,
         peer_port=node.peer_port,
         mirror_memory_bytes=node.mirror_memory_bytes,
         stop_grace_s=node.stop_grace_s,
@@ -106,9 +109,9 @@ class _Node:
 
     async def _serve(self, info: ControllerInfo) -> int:
         node, log_line = self._node, self._terminal.log_line
-        advertise = own_address(node.advertise, "--advertise") if node.advertise else info.local_address
+        advertise, control_address = node_addresses(node.advertise, info.local_address, log_line)
         run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / info.job
-        name = node.name or node_name(advertise)
+        name = node.name or node_name(control_address)
         if node.unranked:
             name = unique_name(name, info.job)
         log_line(
@@ -129,6 +132,7 @@ class _Node:
                 advertise,
                 run_dir,
                 log_line,
+                control_address=control_address,
                 controller_named=self._endpoint.named,
                 working_dir=self._working_dir,
                 signal_grace_s=node.signal_grace_s,

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.wire.identity import pid_scope
 from keepstep.wire.tls import TlsFiles
 
 DEFAULT_PARENT = Path("keepstep-runs")
@@ -138,7 +139,7 @@ class RunDirectory:
             "pid": os.getpid(),
             "token_file": self.token_file.name,
         }
-        address |= {"host": socket.gethostname(), "machine": _this_machine(), "named": named}
+        address |= {"host": socket.gethostname(), "machine": pid_scope(), "named": named}
         if tls is not None:
             address["tls"] = {"cert": tls.cert, "key": tls.key, "ca": tls.ca}
         write_private(self.address_file, json.dumps(address, indent=2) + "\n")
@@ -174,7 +175,7 @@ class RunDirectory:
             raw: Any = json.loads(self.address_file.read_text())
             token = (self.path / raw["token_file"]).read_text().strip()
             tls = TlsFiles(**raw["tls"]) if "tls" in raw else None
-            elsewhere = raw.get("machine", _this_machine()) != _this_machine()
+            elsewhere = raw.get("machine", pid_scope()) != pid_scope()
             found = Address(
                 url=str(raw["url"]), token=token, pid=int(raw["pid"]), job=str(raw["job"]), tls=tls,
                 host=str(raw.get("host") or "another machine") if elsewhere else "",
@@ -219,18 +220,6 @@ def owner_of(path: Path) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return str(uid)
-
-
-def _this_machine() -> str:
-    """Return an identifier of this PID space: the boot id and the PID namespace.
-
-    Host names are unreliable because images are cloned, and containers have their own PIDs.
-    """
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot}/{os.stat('/proc/self/ns/pid').st_ino}"
-    except OSError:
-        return ""
 
 
 def _read(file: Path, key: str) -> Any:

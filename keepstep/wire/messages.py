@@ -233,6 +233,8 @@ class AgentHello:
         pids: The PID of each live worker that has sent Hello.
         mirrors: The ranks whose mirrors it holds. A restarted agent has lost them.
         job: The job that it has joined, when reconnecting.
+        instance: Identifies the agent's process. Unlike `pid`, it is unique across machines.
+        control_address: Its address on the controller's network, if it advertises one on another network.
     """
 
     version: int
@@ -250,6 +252,8 @@ class AgentHello:
     pids: Mapping[int, int] = field(default_factory=dict)
     mirrors: tuple[int, ...] = ()
     job: str = ""
+    instance: str = ""
+    control_address: str = ""
 
 
 @message("JobSpec")

@@ -266,8 +266,9 @@ class RaftFollower:
             "term": promise.term,
             "seats": promise.seats,
             "kit": self._settings["kit"],
+            "advertise": config.control_address or config.advertise,
+            "gone_since_s": time.monotonic() - self._outage_s(),
         }
-        failover_state |= {"advertise": config.advertise, "gone_since_s": time.monotonic() - self._outage_s()}
         _replace(state_dir / FAILOVER_STATE_FILE, json.dumps(failover_state))
         self.resign(over=False)
         await host(state_dir)

@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import procfs
+from keepstep.wire.identity import pid_scope
 
 SHARED_MEMORY = Path("/dev/shm")
 # A Unix socket path is limited to 107 bytes, and TMPDIR may be long.
@@ -147,7 +148,7 @@ def own(folder: Path) -> None:
     """Record this process as the directory's owner."""
     found = procfs.stat(os.getpid())
     started = 0 if found is None else found.started
-    (folder / OWNER).write_text(f"{os.getpid()} {started} {_pid_namespace()}\n")
+    (folder / OWNER).write_text(f"{os.getpid()} {started} {pid_scope()}\n")
 
 
 def _segment_dir_of(folder: Path) -> Path:
@@ -156,14 +157,6 @@ def _segment_dir_of(folder: Path) -> Path:
         return Path((folder / _SEGMENT_DIR_FILE).read_text())
     except OSError:
         return folder
-
-
-def _pid_namespace() -> str:
-    """Return the PID namespace. Containers may share /dev/shm without sharing PIDs."""
-    try:
-        return os.readlink("/proc/self/ns/pid")
-    except OSError:
-        return "unknown"
 
 
 def is_owned_by_user(folder: Path) -> bool:
@@ -177,11 +170,12 @@ def is_owned_by_user(folder: Path) -> bool:
 
 def _owner_is_alive(owner: Path) -> bool:
     try:
-        pid_text, started_text, namespace = owner.read_text().split()
+        pid_text, started_text, scope = owner.read_text().split()
         pid, started = int(pid_text), int(started_text)
     except (OSError, ValueError):
         return True  # still being written, or in an unknown format
-    if namespace != _pid_namespace():
+    # Containers may share /dev/shm, and machines may share /tmp. Release 0.2.0 wrote the second form.
+    if scope not in (pid_scope(), f"pid:[{pid_scope().partition('/')[2]}]"):
         return True
     found = procfs.stat(pid)
     return found is not None and found.state not in "ZX" and found.started == started

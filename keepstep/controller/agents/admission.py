@@ -27,6 +27,7 @@ from keepstep.core.events import MirrorChanged
 from keepstep.core.job.validation import validate_report
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
+from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import AgentHello
 
 REACH_TIMEOUT_S = 2.5  # the agent waits 5 s for its welcome
@@ -68,7 +69,7 @@ def check_hello(hello: AgentHello) -> None:
 
 def check_name(hello: AgentHello, link: AgentLink | None) -> None:
     """Raise `AdmissionError` if another live agent uses this node name. Dead connections are ignored."""
-    if link is None or not link.connected or link.pid in (None, hello.pid):
+    if link is None or not link.connected or link.instance in (None, hello.instance):
         return
     if time.monotonic() - link.last_seen_s < ALIVE_S:
         short = f"another agent is connected as {hello.node}: choose a different name with --node"
@@ -114,6 +115,7 @@ class Admission:
         self._newest: int | None = None
         self._world_size = world_size
         self._places = places
+        self._has_embedded_agent = self._is_outside_training_network = False
 
     def on_announced(self, action: Announce | AnnounceTo) -> None:
         """Record an announced generation, so that reports about it are accepted."""
@@ -139,11 +141,28 @@ class Admission:
             if node != hello.node:
                 raise AdmissionError(CLOSED_PROTOCOL, f"worker {worker} runs on {node}, not on {hello.node}")
         check_name(hello, link)
+        self._has_embedded_agent |= hello.instance == process_instance()
         # An agent with workers has joined before. If it is unreachable now, failure detection handles that.
         if not hello.workers and (link is None or not link.connected):
-            await check_reachable(
+            await self._check_reachable(
                 hello, socket.client.host if socket.client is not None else "an unknown address"
             )
+
+    async def _check_reachable(self, hello: AgentHello, seen_from: str) -> None:
+        """Like `check_reachable`, but a controller without ranks need not be on the nodes' second network."""
+        if self._has_embedded_agent or not hello.control_address:
+            await check_reachable(hello, seen_from)
+        elif not self._is_outside_training_network:
+            try:
+                await check_reachable(hello, seen_from)
+            except AdmissionError:
+                if not self._is_outside_training_network:
+                    self._log_line(
+                        f"the controller cannot reach {hello.node} at {hello.peer}, which is on another network, "
+                        "so it does not check the nodes' advertised addresses",
+                        "info",
+                    )
+                self._is_outside_training_network = True
 
     def check(self, node: str, event: Any) -> None:
         """Log and raise `WireError` if the report is invalid or this agent is not allowed to send it."""

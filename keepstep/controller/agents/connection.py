@@ -56,7 +56,7 @@ class AgentLink:
 
     def __init__(self, node: str) -> None:
         self.node = node
-        self.pid: int | None = None
+        self.instance: str | None = None
         self.overflowed = False
         self._queue: asyncio.Queue[object] = asyncio.Queue(MAX_WAITING_MESSAGES)
         self.connection = 0  # incremented for each new connection

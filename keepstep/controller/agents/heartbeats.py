@@ -6,13 +6,13 @@ The decision logic is in `keepstep.core.detection.heartbeats`.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable, Mapping
 
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S, HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import Event
+from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import AgentWelcome, JobSpec
 
 TIMER_SLACK_S = 0.001
@@ -60,7 +60,7 @@ class Heartbeats:
                 self._put(event)
 
     def _assign_intervals(self, link: AgentLink, agents: int) -> AgentWelcome:
-        embedded = link.pid == os.getpid()
+        embedded = link.instance == process_instance()
         link.heartbeat_s = max(heartbeat_s(agents), EMBEDDED_HEARTBEAT_S if embedded else 0.0)
         link.progress_s = max(progress_s(agents), EMBEDDED_PROGRESS_S if embedded else 0.0)
         spec = self._spec

@@ -10,9 +10,9 @@ import ctypes
 import errno
 import os
 from collections.abc import Sequence
-from functools import cache
-from pathlib import Path
 from typing import Any
+
+from keepstep.wire.identity import pid_scope
 
 # These errors mean that direct reads are forbidden. Any other error is a failure of the source.
 FORBIDDEN_ERRNOS = frozenset({errno.EPERM, errno.EACCES, errno.ENOSYS})
@@ -23,16 +23,6 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 class _Range(ctypes.Structure):  # struct iovec
     _fields_ = (("address", ctypes.c_void_p), ("length", ctypes.c_size_t))
-
-
-@cache
-def pid_scope() -> str:
-    """Return the scope in which pids are valid (boot ID and PID namespace), or "" if it is unknown."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return ""
 
 
 def target_identity() -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from collections.abc import Iterator
 from dataclasses import replace
@@ -120,9 +119,9 @@ def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) ->
 def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
     async def scenario(job: Job) -> None:
         async with agent(job):
-            code, reason = await rejection(job, replace(HELLO, pid=os.getpid()))
+            code, reason = await rejection(job, replace(HELLO, instance="another with the same PID"))
             assert code == 4410 and "choose a different name with --node" in reason
-        async with agent(job, replace(HELLO, pid=os.getpid())):
+        async with agent(job, replace(HELLO, instance="another with the same PID")):
             pass  # the first one has left
 
     run_with_stop(tmp_path, scenario)
