@@ -23,15 +23,21 @@ _IFREQ_BYTES = 40
 
 MAX_NIC_LATENCY_NS = 1_000_000  # between a packet's software and hardware timestamps
 MAX_READING_NS = 10_000  # a slower reading of the NIC's clock was interrupted
-_MAX_SAMPLE_GAP_NS = 900_000_000  # with 20 networks, the longest time between two turns of one
+_MAX_SAMPLE_GAP_NS = 200_000_000
 _MAX_DRIFT = 1e-3
 
 
 class HardwareClock:
-    """Interpolates between simultaneous readings of a NIC's clock and the system clock."""
+    """Interpolates between simultaneous readings of a NIC's clock and the system clock.
 
-    def __init__(self, nic_ns: Callable[[], int], system_ns: Callable[[], int] = time.time_ns) -> None:
+    `share` is this network's part of the prober's turns, each of which takes one reading.
+    """
+
+    def __init__(
+        self, nic_ns: Callable[[], int], system_ns: Callable[[], int] = time.time_ns, share: float = 1.0
+    ) -> None:
         self._nic_ns, self._system_ns = nic_ns, system_ns
+        self._max_gap_ns = _MAX_SAMPLE_GAP_NS / share
         self._samples: deque[tuple[int, int]] = deque(maxlen=16)  # newest first
 
     def sample(self) -> None:
@@ -51,14 +57,14 @@ class HardwareClock:
         for earlier in self._samples:
             if later is not None and earlier[0] <= nic_ns < later[0]:
                 span_ns, system_span_ns = later[0] - earlier[0], later[1] - earlier[1]
-                if span_ns > _MAX_SAMPLE_GAP_NS or abs(system_span_ns - span_ns) > span_ns * _MAX_DRIFT:
+                if span_ns > self._max_gap_ns or abs(system_span_ns - span_ns) > span_ns * _MAX_DRIFT:
                     return None
                 return earlier[1] + (nic_ns - earlier[0]) * system_span_ns // span_ns
             later = earlier
         return None
 
 
-def open_hardware_clock(address: str) -> HardwareClock | None:
+def open_hardware_clock(address: str, share: float = 1.0) -> HardwareClock | None:
     """Return the clock of the NIC that has `address`, if it timestamps every packet and may be read."""
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
@@ -74,7 +80,7 @@ def open_hardware_clock(address: str) -> HardwareClock | None:
         clock_id = (~os.open(f"/dev/ptp{index}", os.O_RDONLY) << 3) | 3  # FD_TO_CLOCKID in clock_gettime(2)
     except OSError:
         return None
-    return HardwareClock(lambda: time.clock_gettime_ns(clock_id))
+    return HardwareClock(lambda: time.clock_gettime_ns(clock_id), share=share)
 
 
 def _interface_with(control: socket.socket, address: str) -> str | None:

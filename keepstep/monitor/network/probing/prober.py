@@ -52,7 +52,7 @@ class Prober:
         )
         self._sockets, self._share = sockets, share
         self._flows = {udp.fileno(): flow for flow, udp in enumerate(sockets)}
-        self._timestamps = Timestamps(clock, open_hardware_clock(address))
+        self._timestamps = Timestamps(clock, open_hardware_clock(address, share))
         self._poller = select.epoll()
         for udp in sockets:
             self._timestamps.enable(udp)
