@@ -72,6 +72,7 @@ class Confirmation:
             if key in suspects or suspect.finding.windows < CONFIRM_WINDOWS:
                 continue
             suspect.absent += 1
+            suspect.finding = replace(suspect.finding, clearing=True)
             suspect.clean += key not in undecided
             if suspect.clean < CLEAR_WINDOWS and suspect.absent < EXPIRE_WINDOWS:
                 suspects[key] = suspect

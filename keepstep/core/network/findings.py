@@ -48,6 +48,7 @@ class NetworkFinding:
         alternatives: Components that explain the measurements about equally well.
         hosts: Hosts with probe flows that cross the component.
         windows: Consecutive windows in which it was found.
+        clearing: Whether the last window did not find it again, so that the evidence is older.
         network: The rail or other network, or "" if only the default network is probed.
         used: Whether the job sends its data over that network.
         switch_port: Where a link is plugged in, such as "leaf3 port 17", if the topology file says so.
@@ -64,6 +65,7 @@ class NetworkFinding:
     alternatives: tuple[Component, ...] = ()
     hosts: tuple[str, ...] = ()
     windows: int = 1
+    clearing: bool = False
     network: str = ""
     used: bool = True
     switch_port: str = ""

@@ -30,12 +30,16 @@ class NetworkSignals:
         """Return one signal for each suspect, and a normal reading for each that is no longer suspected.
 
         A suspect that is not one host's own link is reported on the first affected host among `nodes`.
+        A finding that is clearing is not repeated: with long windows, a brief outage would seem to last.
         """
         active: dict[tuple[str, str, str], SignalSeen] = {}
+        repeated = set()
         for finding in findings:
             if (signal := _signal(finding, nodes)) is None:
                 continue
             key = (signal.node, signal.kind, signal.device)
+            if not finding.clearing:
+                repeated.add(key)
             if key not in active or (signal.value or 0.0) > (active[key].value or 0.0):
                 active[key] = signal
         cleared = [
@@ -44,7 +48,7 @@ class NetworkSignals:
             if key not in active
         ]
         self._active = active
-        return [*cleared, *active.values()]
+        return [*cleared, *(signal for key, signal in active.items() if key in repeated)]
 
 
 def is_shared(source: str, kind: str) -> bool:

@@ -154,8 +154,7 @@ class Collector:
             plane.enrol(members[name])
         default = self._planes[""]
         if len(self._planes) > 1 and default.members:
-            [(usual, _)] = Counter(member.interface for member in default.members.values()).most_common(1)
-            default.label = "default" if usual in self._planes else usual
+            default.label = "default" if default.interface in self._planes else default.interface
 
     def _most_networks(self) -> int:
         return max([1, *map(len, self._networks.values())])

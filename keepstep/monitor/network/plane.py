@@ -53,6 +53,12 @@ class NetworkPlane:
         return any(member.used for member in self.members.values())
 
     @property
+    def interface(self) -> str:
+        """The name that most hosts have for their interface on this network."""
+        counts = Counter(member.interface for member in self.members.values())
+        return max(counts, key=counts.__getitem__, default="")
+
+    @property
     def clock_count(self) -> int:
         """The number of hosts with a clock estimate."""
         return len(self._tracker.estimates())
@@ -63,7 +69,9 @@ class NetworkPlane:
         members = {host: member for host, member in hosts.items() if member is not None}
         changed, self.members = members != self.members, members
         if changed and self._topology is not None:
-            rail = self._topology.for_rail({host: member.port for host, member in members.items()})
+            rail = self._topology.for_rail(
+                {host: member.port for host, member in members.items()}, self.interface
+            )
             if rail is self._topology and not self.used:
                 rail = None  # a file without rails describes the job's network
             if rail is not self._rail_topology:

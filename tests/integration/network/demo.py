@@ -21,7 +21,8 @@ from keepstep.tools.local_job import JobFailed, stoppable
 from tests.integration.jobs import HOT, SCRIPT, run_job
 from tests.integration.nodes import NETWORK, permit
 from tests.support.cluster import Cluster
-from tests.support.fabric import Fabric, fabric
+from tests.support.fabric import Fabric, RailFabric, fabric
+from tests.support.network import Namespaces
 
 HOSTS = ("node0", "node1", "spare0", "head")  # two on each leaf; the controller runs on head
 VICTIM, LOSS = "node1", 0.02
@@ -70,7 +71,7 @@ class Outcome:
 class MonitoredJob:
     """A job with two ranks and a hot spare, which trains only as far as it is permitted."""
 
-    def __init__(self, network: Fabric, cluster: Cluster) -> None:
+    def __init__(self, network: Namespaces, cluster: Cluster) -> None:
         self.network, self.cluster = network, cluster
         self._permitted = 0
 
@@ -119,7 +120,9 @@ class MonitoredJob:
 
 
 @contextlib.contextmanager
-def monitored_job(network: Fabric, folder: Path, options: Sequence[str] = ()) -> Iterator[MonitoredJob]:
+def monitored_job(
+    network: Namespaces, folder: Path, options: Sequence[str] = (), **environment: str
+) -> Iterator[MonitoredJob]:
     """Start the job, and yield it once it is past setup, its spare is hot, and every host is probed."""
     permit(folder, 0)
     with Cluster(
@@ -129,17 +132,19 @@ def monitored_job(network: Fabric, folder: Path, options: Sequence[str] = ()) ->
         ranks_per_node=1,
         spares=1,
         options=("--net-monitor", *options),
-        environment={"KEEPSTEP_FINGERPRINT": "1", **NETWORK},
+        environment={"KEEPSTEP_FINGERPRINT": "1", **NETWORK, **environment},
         **network.controller_on("head"),
     ) as cluster:
         for name in HOSTS[:3]:
             place = {"address": network.hosts[name], "prefix": network.inside(name)}
+            if isinstance(network, RailFabric):
+                place["address"] = "rail0"
             node = cluster.add(name, slots=1, spare=name == "spare0", start=False, **place)
             node.start("--sources", "none")
         job = MonitoredJob(network, cluster)
         job.train(5)
         cluster.wait_for_spares(["hot"], TIMEOUT_S)
-        job.wait_until(lambda: len(job.get("/api/net/matrix")["pairs"]) == 6, "probes between all hosts")
+        job.wait_until(lambda: len(job.get("/api/net/matrix")["pairs"]) >= 6, "probes between all hosts")
         yield job
 
 

@@ -13,11 +13,12 @@ from typing import Any
 import pytest
 
 from keepstep.cli.main import run
+from keepstep.dashboard.network import network_panels
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import to_json, with_header
 from tests.support.net_documents import documents, finding, link, save
-from tests.support.net_reports import SimulatedFleet
+from tests.support.net_reports import SimulatedFleet, SimulatedRails
 
 COMMANDS = ("clocks", "matrix", "diagnose")
 TOKEN = "a-token-that-is-long-enough-for-the-client"
@@ -230,3 +231,18 @@ def test_monitor_that_outlived_its_hosts_gives_no_verdict(net: Net) -> None:
     by_name = documents(state="ended")
     del by_name["diagnosis"]["hosts"][1:]
     assert "No diagnosis: fewer than two hosts" in net("diagnose", "--run", str(save(Path("run"), by_name)))
+
+
+def test_views_name_the_rail(net: Net, served: dict) -> None:
+    collector, rails = Collector(), SimulatedRails(3)
+    rails.fleets["ib0"].lost["h1"] = 1
+    rails.run(collector, 5)
+    for name in served:
+        served[name] = json.loads(with_header(to_json(collector.document(name)), "live", collector.summary()))
+    out = net("diagnose", "--svg", "out.svg")
+    assert "1. ib0: link h1 -> " in out and "Networks: eth0 (not used by the job), ib0, ib1." in out
+    assert "h1 h0 ib0" in " ".join(net("matrix", "--measure", "loss").split())
+    assert "No loss in" in net("matrix", "--measure", "loss", "--network", "ib1")
+    assert "choose one of eth0, ib0, ib1" in net("matrix", "--network", "ib7", code=2)
+    panels = network_panels(served["matrix"], served["diagnosis"] | {"live": True})
+    assert panels["suspects"][0]["headline"].startswith("ib0: link h1")

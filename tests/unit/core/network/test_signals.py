@@ -12,6 +12,7 @@ from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.actions import Persist, StartWorker
 from keepstep.core.events import AgentJoined, MigrationRequested, NetworkRated, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.core.network.confirmation import Confirmation
 from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding, Symptom
 from keepstep.core.network.signals import MAX_DETAIL_CHARS, NetworkSignals, impairments
 from keepstep.core.policy.engine import signal_body
@@ -93,6 +94,24 @@ def test_a_bad_uplink_drains_its_host_once(found: NetworkFinding) -> None:
     job.observe(found, windows=400)
     assert job.decisions() == [("network-uplink", "drain")]
     assert job.drained() == ["n1"] and job.target(1) == "s0"
+
+
+@pytest.mark.parametrize(("lossy_windows", "drained"), [(2, []), (3, ["n1"])])
+def test_an_outage_across_the_end_of_one_long_window_drains_nothing(
+    lossy_windows: int, drained: list
+) -> None:
+    job, confirmation = MonitoredJob(), Confirmation()
+    for window in range(5):
+        job.observe(*confirmation.update([finding(up("n1"))] if window < lossy_windows else []), windows=1)
+        job.advance_time(7.0)
+    assert job.drained() == drained
+
+
+def test_a_network_that_the_job_does_not_use_only_alerts() -> None:
+    job, unused = MonitoredJob(), finding(up("n1"), network="eth0", used=False)
+    job.observe(unused)
+    assert job.decisions() == [("network-unused", "alert")] and "on eth0: n1 -> leaf0" in job.log_text()
+    assert not job.drained() and not impairments([unused], SWITCHES)
 
 
 def test_brief_losses_do_not_add_up_to_a_drain() -> None:

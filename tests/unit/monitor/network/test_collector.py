@@ -12,9 +12,11 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import EMPTY, decode_summary, encode_summary, to_json
 from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
 from keepstep.monitor.network.matrix import FLOOR_WINDOWS, Matrix, join_reports
+from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.monitor.network.roster import MAX_MISSED_WINDOWS
 from keepstep.monitor.network.windows import choose_window_s
-from tests.support.net_reports import DELAY_NS, EXCESS_NS, SimulatedFleet
+from tests.support.ibnetdiscover import ibnetdiscover
+from tests.support.net_reports import DELAY_NS, EXCESS_NS, SimulatedFleet, SimulatedRails
 
 SENT = 160
 
@@ -214,3 +216,32 @@ def test_window_grows_with_the_fleet_and_on_a_slow_machine():
     fixed = Collector(window_s=1.0)
     assert fixed.plans(["h0"], busy_s=3.0)["h0"][0].window_s == 1
     assert "raise --net-window" in fixed.warnings()[0]
+
+
+def test_user_timestamps_give_a_warning_that_delays_are_not_judged(fleet, collector):
+    step(fleet, collector, lambda report: replace(report, timestamps="user"))
+    assert "delay and congestion cannot be judged for h1," in collector.document("diagnosis")["warnings"][0]
+
+
+def test_each_network_has_its_own_findings_and_topology(tmp_path):
+    rails, file = SimulatedRails(3), tmp_path / "topology"
+    file.write_text(
+        ibnetdiscover({f"leaf-{rail}": [f"{host} {rail}" for host in rails.hosts] for rail in ("ib0", "ib1")})
+    )
+    rails.fleets["ib1"].lost["h1"] = rails.fleets["eth0"].lost["h0"] = 1
+    rails.run(collector := Collector(read_topology(file)), 5)
+    summary = collector.summary()
+    assert [
+        (found.network, found.component.source.name, found.used, found.switch_port)
+        for found in summary.findings
+    ] == [("eth0", "h0", False, ""), ("ib1", "h1", True, "leaf-ib1 port 2")]
+    assert (summary.window_s, summary.hosts["h2"].lost, len(summary.clocks)) == (3, 64, 3)
+    assert decode_summary(encode_summary(summary)) == summary and not collector.warnings()
+
+
+def test_a_missing_rail_and_a_short_window_give_warnings():
+    rails = SimulatedRails(3)
+    rails.fleets["ib1"].hosts.remove("h2")
+    rails.run(collector := Collector(window_s=1.0), 2)
+    missing, short = collector.warnings()
+    assert missing.startswith("ib1: not probed on h2") and short.endswith("raise --net-window to 3s")

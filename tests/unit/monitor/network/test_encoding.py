@@ -74,12 +74,18 @@ def test_a_bad_report_is_rejected_with_its_field(change, complaint):
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"\xff", b"{}", b"[2,[]]", b"[" * 10**5, b"9" * 10**5, encode_plan(PLAN)],
+    [b"", b"\xff", b"{}", b"[1,[]]", b"[" * 10**5, b"9" * 10**5, encode_plan(PLAN)],
     ids=["empty", "binary", "object", "version", "deep", "huge-number", "plan"],
 )
 def test_other_bytes_are_not_a_report(data):
     with pytest.raises(WireError):
         decode_report(data)
+
+
+@pytest.mark.parametrize(("count", "complaint"), [(2, "a network is listed twice"), (21, "limit of 20")])
+def test_a_host_reports_each_network_once(count, complaint):
+    with pytest.raises(WireError, match=complaint):
+        encoding.decode_reports(encoding.encode_lines([REPORT] * count))
 
 
 def test_an_oversized_message_is_rejected():

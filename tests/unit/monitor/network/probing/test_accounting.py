@@ -164,6 +164,16 @@ def test_hardware_transmit_timestamps_are_used_if_plausible(latency_ns, used_ns)
     assert world.a.sender.timestamps == ("software" if latency_ns is None else "hardware")
 
 
+@pytest.mark.parametrize(("latency_ns", "source"), [(3000, "hardware"), (10**9, "user")])
+def test_hardware_transmit_timestamps_need_no_software_ones(latency_ns, source):
+    world = World(hardware=True)
+    world.a.nic_latency_ns, world.a.stamps = latency_ns, lambda _: False
+    sent, inbound = measure(world)
+    assert inbound.received == sent and not world.a.rejected
+    assert world.a.sender.timestamps == source
+    assert inbound.line[1] == DELAY_NS + (700 if source == "user" else -latency_ns)
+
+
 def test_probes_that_precede_the_receivers_first_plan_are_not_lost():
     world = World()
     world.a.plan(0)

@@ -32,6 +32,7 @@ def test_a_hardware_timestamp_is_interpolated_and_then_mapped():
     timestamps = Timestamps(lambda ns: ns + 7, nic_clock((0, 0), (40 * MS, 40 * MS + 4000)))
     expected_ns = SYSTEM_NS + 10 * MS + 1000 + 7
     assert timestamps.parse(message(nic_ns=NIC_NS + 10 * MS)) == (None, expected_ns)
+    assert timestamps.received_ns(message(nic_ns=NIC_NS + 10 * MS)) == expected_ns
     assert timestamps.received_ns(message(SYSTEM_NS + 10 * MS + 9000, NIC_NS + 10 * MS)) == expected_ns
 
 
