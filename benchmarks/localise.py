@@ -35,6 +35,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Any, TypeVar
@@ -279,7 +280,7 @@ def rail_findings(network: RailFabric, collector: Collector) -> set[Named]:
     found = set()
     for finding in collector.summary().findings:
         name, symptom = describe(finding_json(finding))
-        for signal in NetworkSignals().update([finding], network.hosts):
+        for signal in NetworkSignals().update([replace(finding, clearing=False)], network.hosts):
             symptom += f", drains {signal.node}" if signal.kind == UPLINK_LOSS else ""
         found.add((finding.qualify(re.sub(r"switch-(\S+)", lambda match: owners[match[1]], name)), symptom))
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from keepstep.config.addresses import is_loopback, own_address
@@ -51,6 +51,7 @@ def find_networks(
     data_address: str | None,
     traffic_class: int | None,
     environ: Mapping[str, str] = os.environ,
+    unused_ports: Collection[str] = (),
 ) -> dict[str, ProbedNetwork]:
     """Return the networks to probe, by this host's address on each.
 
@@ -59,6 +60,7 @@ def find_networks(
         control_address: The address that leads to the collector.
         data_address: The address for gloo and mirrors. None without a job, when every network counts as used.
         traffic_class: For the networks that are used. None takes NCCL_IB_TC on RDMA ports.
+        unused_ports: The RDMA ports that NCCL may not choose although its settings allow them.
 
     Raises:
         UsageError: If the selection is invalid, or there are too many networks.
@@ -66,11 +68,22 @@ def find_networks(
     interfaces = {entry.address: entry.name for entry in local_interfaces()}
     nccl = nccl_settings(environ)
     used = [data_address or control_address]
+    probed = list(used)
     if not is_loopback(used[0]):  # otherwise nothing leaves this machine, and nor may probes
-        used += _training_addresses(environ, with_rdma=data_address is None or _can_use_rdma())
+        ports = {address: port_of_interface(interface) for address, interface in interfaces.items()}
+        rails = [
+            address
+            for address, port in ports.items()
+            if port != interfaces[address] and nccl_selects(port, nccl)
+        ]
+        if data_address is not None and not _can_use_rdma():
+            rails = []
+        used += _socket_addresses(environ, has_rdma=bool(rails))
+        probed = [address for address in (control_address, *used, *rails) if not is_loopback(address)]
+        used += [address for address in rails if ports[address].partition(" ")[0] not in unused_ports]
     if selection is None:
         by_interface: dict[str, str] = {}
-        for address in used if is_loopback(control_address) else (control_address, *used):
+        for address in probed:
             by_interface.setdefault(interfaces.get(address, ""), address)
         names = {address: name if index else "" for index, (name, address) in enumerate(by_interface.items())}
         if len(names) > MAX_NETWORKS:
@@ -96,22 +109,14 @@ def find_networks(
     return networks
 
 
-def _training_addresses(environ: Mapping[str, str], *, with_rdma: bool) -> list[str]:
-    """Return the addresses of the interfaces over which gloo and NCCL are set up to send data."""
-    nccl = nccl_settings(environ)
-    rails = [
-        entry
-        for entry in (local_interfaces() if with_rdma else ())
-        if (port := port_of_interface(entry.name)) != entry.name and nccl_selects(port, nccl)
-    ]
-    # With RDMA, NCCL uses its sockets only to set up connections.
-    sockets = [
-        entry
+def _socket_addresses(environ: Mapping[str, str], *, has_rdma: bool) -> list[str]:
+    """Return the addresses of gloo's and NCCL's sockets. With RDMA, NCCL's only set up connections."""
+    return [
+        entry.address
         for setting, selected in configured_interfaces(environ).items()
-        if setting.startswith(GLOO_VARIABLE) or not rails
+        if setting.startswith(GLOO_VARIABLE) or not has_rdma
         for entry in selected
     ]
-    return [entry.address for entry in (*sockets, *rails) if not is_loopback(entry.address)]
 
 
 def _can_use_rdma() -> bool:

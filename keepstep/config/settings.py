@@ -719,8 +719,8 @@ SETTINGS = (
         parse=parsers.folder,
         metavar="FILE",
         unset="inferred from traced paths",
-        description="Switches and links for --net-monitor: Slurm's topology.conf or a Keepstep topology "
-        "file, of at most 2 MiB.",
+        description="Switches and links for --net-monitor: the output of ibnetdiscover, Slurm's "
+        "topology.conf or a Keepstep topology file, of at most 2 MiB.",
     ),
     Setting(
         name="net-window",

@@ -22,7 +22,7 @@ def monitor(
     net_address: Annotated[str | None, _option("--net-address", "ADDR", "Networks to probe: a comma-separated list of this host's interfaces, subnets or addresses.", "the collector's network, and those of gloo and NCCL")] = None,
     net_traffic_class: Annotated[str | None, _option("--net-traffic-class", "N", "Traffic class of the probes: 4 times the DSCP, plus the ECN bits.", "NCCL_IB_TC on RDMA ports, otherwise 0")] = None,
     net_port: Annotated[str | None, _option("--net-port", "PORT", "First of this host's 16 UDP ports; 0 picks free ports.", "0")] = None,
-    net_topology: Annotated[str | None, _option("--net-topology", "FILE", "Switches and links: Slurm's topology.conf, or a Keepstep topology file.", "inferred from traced paths")] = None,
+    net_topology: Annotated[str | None, _option("--net-topology", "FILE", "Switches and links: the output of ibnetdiscover, Slurm's topology.conf, or a Keepstep topology file.", "inferred from traced paths")] = None,
     net_window: Annotated[str | None, _option("--net-window", "DURATION", "Length of one measurement window.", "2s, or longer for large fleets")] = None,
     log_dir: Annotated[str | None, _option("--log-dir", "DIR", "The collector's run directory, which holds its address and last results.", "keepstep-runs/monitor-TIME")] = None,
     open_metrics: Annotated[bool, typer.Option("--open-metrics", help="Let processes on this machine read /metrics without a token.")] = False,

@@ -332,7 +332,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         severity="warn",
         action=PolicyAction.ALERT,
         cooldown_s=3600.0,
-        why="the job does not send its data over this network, so no node is drained",
+        why="the job is not known to send data over this network, so no node is drained",
     ),
     # The fallback for signals that no other rule matches.
     Rule(

@@ -47,5 +47,5 @@ def details(finding: NetworkFinding) -> list[tuple[str, str]]:
     if finding.hosts:
         rows.append(("Affected hosts", name_list(finding.hosts)))
     if not finding.used:
-        rows.append(("No drain", "the job does not send its data over this network"))
+        rows.append(("No drain", "the job is not known to send data over this network"))
     return rows
