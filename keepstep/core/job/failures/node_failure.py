@@ -9,7 +9,7 @@ Two independent signs are required. Any of these pairs is enough:
 
 A node is not declared lost while steps are being published, because every step needs all ranks. Failure
 reports do not count against a node that holds the last copy of a shard: they may only mean that its agent, which
-can host the store, is restarting.
+can host the store, is restarting. A silent node gets a few seconds to return, unless it can be replaced at once.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ PROBER_CANDIDATES = 64
 PROBE_INTERVAL_S = 1.0
 CONTROLLER_PAUSE_S = 0.5
 RETURN_GRACE_S = 5.0
+LINK_OUTAGE_S = 5.0  # time for a link to come back
+SAME_OUTAGE_S = 2.0  # nodes that fall silent within this time probably share the cause
 FEW_SUSPECTS = 32
 CHECK_INTERVAL_S = 0.1
 SILENT = "silent"
@@ -237,8 +239,32 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
         return None
     if state.has_members(node.name) and not _ranks_elsewhere(state, node):
         return None  # it holds all of the state, so waiting is better than losing it
+    if now_s < node.since_s + LINK_OUTAGE_S and _is_worth_waiting_for(state, node):
+        return None
     probers = ", ".join(sorted(probe_round.answers))
     return f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {probers} cannot reach it either"
+
+
+def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:
+    """Return whether a node's link may come back, and declaring it lost now gains nothing or could lose steps."""
+    if node.link is not AgentConnectionState.SILENT or state.config.observe:
+        return False
+    # After the failure of a switch or of the controller's link, the copies and spares may be cut off too.
+    if any(other is not node and _fell_silent_with(other, node) for other in state.nodes.values()):
+        return True
+    if not state.has_members(node.name):
+        return False
+    lacks_backup = any(worker.number in state.missing_backups for worker in state.members.of_node(node.name))
+    return lacks_backup or not is_dispensable(state, node)
+
+
+def _fell_silent_with(other: NodeState, node: NodeState) -> bool:
+    answers = {} if other.probe_round is None else other.probe_round.answers
+    if other.reachable or {*answers.values()} - {SILENT}:
+        return False
+    if other.link is AgentConnectionState.CONNECTED:  # it is probed as soon as its heartbeat is late
+        return other.probe_round is not None and other.asked_s >= node.since_s
+    return other.link is AgentConnectionState.SILENT and abs(other.since_s - node.since_s) < SAME_OUTAGE_S
 
 
 def _is_blamed(state: JobState, node: NodeState) -> bool:

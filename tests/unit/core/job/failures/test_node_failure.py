@@ -166,6 +166,26 @@ def test_node_probed_in_advance_is_lost_at_the_heartbeat_timeout() -> None:
     assert job.generation.number == 1 and "a, c cannot reach it either" in job.log_text()
 
 
+@pytest.mark.parametrize("seconds", [3, 6])
+@pytest.mark.parametrize(
+    ("nodes", "shards", "silent"),
+    [("ab", "xx", "b"), ("abc", "xy", "b"), ("abcde", "xyy", "bc"), ("abc", "xx", "bc")],
+    ids=["no spare", "the last copy", "a switch with both copies", "the controller's link"],
+)
+def test_node_that_cannot_be_replaced_at_once_outlasts_a_short_outage(
+    nodes: str, shards: str, silent: str, seconds: int
+) -> None:
+    job = cluster(dict.fromkeys(nodes, 1), world_size=len(shards), shards=shards)
+    for node in silent:
+        job.send(HeartbeatLate(node=node))
+    for second in range(1, seconds + 1):
+        for node in silent:
+            job.send(HeartbeatMissed(node=node, silent_s=float(second)))
+            answer(job, "silent")
+        job.advance_time(1.0)
+    assert ("node b is lost" in job.log_text()) == bool(job.persisted("incident")) == (seconds > 3)
+
+
 def test_probes_from_an_earlier_outage_are_ignored() -> None:
     job = two_and_a_spare_node()
     job.advance_time(10.0)
