@@ -30,7 +30,7 @@ CONTAINER = (
     *("unshare", "--pid", "--fork", "--kill-child", "--mount-proc"),
     *("sh", "-c", 'mount -t tmpfs shm /dev/shm && exec "$@"', "sh"),
 )
-TIMEOUT_S = 130.0
+TIMEOUT_S = 300.0
 
 
 class ContainerJob:

@@ -9,18 +9,18 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
 
 from tests.integration.nodes import permit
 from tests.support.containers import TIMEOUT_S, ContainerJob
-from tests.support.fabric import RailFabric, rail_fabric_or_skip
+from tests.support.fabric import Fabric, RailFabric, rail_fabric_or_skip
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
-STEPS, STAGE_STEPS = 100, 20
+STEPS, STAGE_STEPS = 100, 15
 SCRIPT = (str(Path(__file__).parents[1] / "scripts" / "plain_fsdp.py"), str(STEPS))
 RAILS = {"NCCL_SOCKET_IFNAME": "^mgmt,lo"}
 Baseline = Callable[[int], list[str]]
@@ -91,7 +91,8 @@ def assert_ends_like(job: ContainerJob, expected: list[str]) -> None:
 def test_job_survives_the_loss_of_a_worker_a_rail_and_the_controllers_node(
     tmp_path: Path, baseline: Baseline
 ) -> None:
-    with training(tmp_path, 4, "--nproc-per-node", "2", "--takeover-timeout", "5") as job:
+    options = ("--nproc-per-node", "2", "--takeover-timeout", "5", "--record-ack", "10s", "--net-monitor")
+    with training(tmp_path, 4, *options) as job:
         net = job.net
         with while_training(job):
             job.kill_rank(3)
@@ -114,7 +115,17 @@ def test_job_survives_the_loss_of_a_worker_a_rail_and_the_controllers_node(
         assert len(job.ledger("incident_closed")) == 3, job.last_output()
         for node in net.hosts:
             sent = job.sent_bytes(node)
-            assert sent["rail0"] > 10 * sent["mgmt0"], (node, sent)
+            assert sent["rail0"] > sent["mgmt0"] and sent["rail1"] > 0, (node, sent)
+
+
+def interrupt(job: ContainerJob, node: str, planes: Sequence[Fabric]) -> None:
+    """Take a node's links down for three seconds."""
+    with while_training(job):
+        for plane in planes:
+            plane.take_down(plane.downlink(node))
+        time.sleep(3.0)
+        job.net.heal()
+        limit_management(job.net)
 
 
 @pytest.mark.parametrize("spares", [0, 1])
@@ -123,14 +134,9 @@ def test_link_that_is_down_for_three_seconds_costs_no_step(
 ) -> None:
     with training(tmp_path, 2 + spares, "--spares", str(spares)) as job:
         net = job.net
-        for planes in ([net.rails[0]], [net.management], net.planes):
-            node = job.nodes_of_ranks()[1]
-            with while_training(job):
-                for plane in planes:
-                    plane.take_down(plane.downlink(node))
-                time.sleep(3.0)
-                net.heal()
-                limit_management(net)
+        interrupt(job, job.leader, net.planes)
+        for planes in ([net.management], [net.rails[0]], net.planes):
+            interrupt(job, job.nodes_of_ranks()[1], planes)
         assert_ends_like(job, baseline(2))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
@@ -41,7 +42,7 @@ class Node:
 
 
 class Job:
-    """Nodes a, b and c with one rank each, and a replicator with a real ledger."""
+    """Nodes a, b and c with one rank each and the controller's PID, and a replicator with a real ledger."""
 
     def __init__(self, folder: Path) -> None:
         self.ledger = Ledger(folder / "ledger.sqlite")
@@ -62,7 +63,13 @@ class Job:
         self.write("job", {})
         for number, name in enumerate(self.nodes, 1):
             hello = AgentHello(
-                version=0, token="", node=name, slots=1, pid=-1, advertise="", peer=f"10.0.0.{number}:1"
+                version=0,
+                token="",
+                node=name,
+                slots=1,
+                pid=os.getpid(),
+                advertise="",
+                peer=f"10.0.0.{number}:1",
             )
             self.replicator.on_agent_joined(hello, {"server": ("10.0.0.9", 1)})
         generation = Generation(number=0, ranks=(0, 1, 2), fresh=True)
@@ -207,6 +214,27 @@ def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
             await wait_until_async(lambda: "no other node can take over" in job.logs[-1])
             job.full = set()
             await wait_until_async(lambda: "will take over the job" in job.logs[-1])
+
+    run(work())
+
+
+def test_job_that_never_had_failover_says_why(job: Job) -> None:
+    async def work() -> None:
+        job.full, job.away = {"a"}, {"b"}
+        running = asyncio.create_task(job.replicator.run())
+        await wait_until_async(lambda: job.logs)
+        running.cancel()
+
+    run(work())
+    assert job.logs[0].startswith("no controller failover, because")
+    assert "a cannot write to its run directory; b is unreachable" in job.logs[0]
+
+
+def test_follower_that_only_the_controller_reaches_is_replaced(job: Job) -> None:
+    async def work() -> None:
+        async with job.running():
+            job.write("note", {"about": "node_lost", "node": "a"})
+            await wait_until_async(lambda: job.replicator.quorum.followers == ("b", "c"))
 
     run(work())
 

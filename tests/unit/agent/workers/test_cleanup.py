@@ -89,6 +89,20 @@ def test_directory_owned_from_another_pid_namespace_is_kept(tmp_dirs: Path) -> N
     assert cleanup.remove_stale() == []
 
 
+def test_directory_of_another_machine_with_the_same_namespace_number_is_kept(
+    tmp_dirs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rewrite_owner(cleanup.make_socket_dir(), pid=dead_pid())
+    monkeypatch.setattr(cleanup, "pid_scope", lambda: f"boot/{Path('/proc/self/ns/pid').stat().st_ino}")
+    assert cleanup.remove_stale() == []
+
+
+def test_stale_directory_of_an_earlier_release_is_removed(tmp_dirs: Path) -> None:
+    folder = cleanup.make_socket_dir()
+    rewrite_owner(folder, pid=dead_pid(), namespace=str(Path("/proc/self/ns/pid").readlink()))
+    assert cleanup.remove_stale() == [folder]
+
+
 def test_directory_with_an_empty_owner_file_is_kept(tmp_dirs: Path) -> None:
     segments = cleanup.make_segment_dir("job-1", "node0")
     (segments / "owner").write_text("")

@@ -106,6 +106,19 @@ def test_unreachable_agent_is_rejected_with_a_fix(tmp_path: Path) -> None:
     assert peer in line and "it connects from 127.0.0.1" in line and "--advertise" in line
 
 
+def test_separate_controller_need_not_reach_the_training_network(tmp_path: Path) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.2", 0))
+        hello = replace(HELLO, peer=f"127.0.0.2:{closed.getsockname()[1]}", control_address="127.0.0.1")
+
+        async def scenario(job: Job) -> None:
+            async with agent(job, hello):
+                pass
+
+        job = run_with_stop(tmp_path, scenario)
+    assert any("which is on another network" in text for text, _ in job.logs)
+
+
 def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) -> None:
     async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, peer=f"127.0.0.1:{listener.getsockname()[1]}")):
