@@ -255,7 +255,7 @@ def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:
     if not state.has_members(node.name):
         return False
     lacks_backup = any(worker.number in state.missing_backups for worker in state.members.of_node(node.name))
-    return lacks_backup or not is_dispensable(state, node)
+    return lacks_backup or not _replaceable(state, node) or holds_last_copy(state, node.name)
 
 
 def _fell_silent_with(other: NodeState, node: NodeState) -> bool:
