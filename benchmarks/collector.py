@@ -18,7 +18,7 @@ from benchmarks.support.common import Options, start, table, write_results
 from keepstep.monitor.network.analysis import GC_THRESHOLD, Analyser, DocumentSaver
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import decode_summary
-from keepstep.monitor.network.encoding import decode_plan, encode_report
+from keepstep.monitor.network.encoding import decode_plans, encode_lines
 from keepstep.monitor.network.windows import choose_window_s
 from tests.support.net_reports import SimulatedFleet
 
@@ -33,8 +33,8 @@ def measure(size: int, windows: int) -> tuple[float, float, float]:
     times_s = []
     for _ in range(WINDOWS_WITHOUT_DATA + windows):
         hosts = json.loads(frames[0])["plans"]
-        plans = dict(zip(hosts, map(decode_plan, frames[-len(hosts) :]), strict=True))
-        reports = {host: encode_report(report) for host, report in fleet.exchange(plans).items()}
+        plans = dict(zip(hosts, map(decode_plans, frames[-len(hosts) :]), strict=True))
+        reports = {host: encode_lines(answers) for host, answers in fleet.exchange(plans).items()}
         started_s = time.process_time()
         frames = analyser.respond(fleet.hosts, reports, {})
         times_s.append(time.process_time() - started_s)

@@ -6,9 +6,10 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.config.addresses import Endpoint, is_loopback, own_address
+from keepstep.config.addresses import Endpoint, is_loopback
 from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
 from keepstep.config.options import make_job_name, short_host
+from keepstep.config.probed_networks import select_networks
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
@@ -19,10 +20,11 @@ _COLLECTOR_ONLY = ("bind", "log_dir", "net_topology", "net_window", "open_metric
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProberOptions:
-    """This host's prober. Without an `address`, it uses that of the connection to the collector."""
+    """This host's prober. `selection` is the value of --net-address."""
 
     host: str
-    address: str | None
+    selection: str | None
+    traffic_class: int | None
     first_port: int
     trust: Credentials
 
@@ -68,10 +70,12 @@ def resolve_monitor_options(
             window_s=settings["net_window"],
             open_metrics=settings["open_metrics"],
         )
-    address = settings["net_address"]
+    if settings["net_address"] is not None:
+        select_networks(settings["net_address"])
     prober = ProberOptions(
         host=settings["node"] or short_host().partition(".")[0] or "unknown",
-        address=None if address is None else own_address(address, "--net-address"),
+        selection=settings["net_address"],
+        traffic_class=settings["net_traffic_class"],
         first_port=settings["net_port"],
         trust=trust,
     )

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from keepstep.config.addresses import is_address, is_loopback, is_wildcard, node_addresses, own_address
 from keepstep.config.options import NodeOptions, RunOptions
+from keepstep.config.probed_networks import select_networks
 from keepstep.controller.api.server import bind
 from keepstep.errors import UsageError
-from keepstep.launcher.prober import prober_address
 
 
 def advertised(options: RunOptions, bound: str, log_line: Callable[[str, str], None]) -> tuple[str, str]:
@@ -39,7 +39,8 @@ def check_ports_free(node: NodeOptions | None, advertise: str) -> None:
     """Raise UsageError if the agent cannot listen on its configured ports."""
     if node is None:
         return
-    prober_address(node, advertise)
+    if node.net_address is not None:
+        select_networks(node.net_address)
     asked = [("--peer-port", advertise, node.peer_port)]
     if node.metrics is not None:
         asked.append(("--metrics-port", node.metrics.host, node.metrics.port))

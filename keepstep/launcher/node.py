@@ -69,7 +69,7 @@ def agent_config(
         labels=node.labels,
         metrics=node.metrics,
         health=build_source_runner(node.sources, name, node.slots, run_dir, log_line),
-        prober=build_prober(node, name, advertise, token, log_line),
+        prober=build_prober(node, name, advertise, control_address, token, log_line),
         run_dir=run_dir,
         advertise=advertise,
         control_address="" if control_address == advertise else control_address,

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from keepstep.config.addresses import own_address
 from keepstep.config.options import NodeOptions
+from keepstep.config.probed_networks import find_networks, select_networks
 from keepstep.monitor.network.probing.process import ProberProcess
 
 
-def prober_address(node: NodeOptions, advertise: str) -> str:
-    """Return the address that peers probe. Raises UsageError if it is not this machine's."""
-    return advertise if node.net_address is None else own_address(node.net_address, "--net-address")
-
-
 def build_prober(
-    node: NodeOptions, name: str, advertise: str, token: str, log_line: Callable[[str, str], None]
+    node: NodeOptions,
+    name: str,
+    advertise: str,
+    control_address: str,
+    token: str,
+    log_line: Callable[[str, str], None],
 ) -> ProberProcess:
     """Return a prober whose process starts only if the job has the monitor on. Raises UsageError."""
+    if node.net_address is not None:
+        select_networks(node.net_address)
     return ProberProcess(
         name,
-        prober_address(node, advertise),
+        partial(find_networks, node.net_address, control_address, advertise, node.net_traffic_class),
         token,
         first_port=node.net_port,
         log_line=lambda text: log_line(text, "warning"),

@@ -8,14 +8,16 @@ import secrets
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
-from keepstep.monitor.network.encoding import decode_report, encode_plan
-from keepstep.monitor.network.messages import ProbePlan, Report
+from keepstep.config.probed_networks import find_networks
+from keepstep.monitor.network.encoding import decode_reports, encode_lines
+from keepstep.monitor.network.messages import ProbedNetwork, ProbePlan, Report
 from keepstep.monitor.network.probing import child
 from keepstep.monitor.network.probing.process import ProberProcess
 from keepstep.monitor.network.roster import choose_peers
 from tests.support import skewed_prober
-from tests.support.fabric import Fabric
+from tests.support.fabric import Fabric, RailFabric
 from tests.support.skewed_prober import Skew
 
 
@@ -56,27 +58,28 @@ class Probers:
             for host in self._processes
         }
         self.window += 1
-        return self.exchange(plans)
+        self.exchange({host: [plan] for host, plan in plans.items()})
+        return dict(self.reports)
 
-    def exchange(self, plans: Mapping[str, ProbePlan]) -> dict[str, Report]:
+    def exchange(self, plans: Mapping[str, Sequence[ProbePlan]]) -> dict[str, list[Report]]:
         """Wait for the end of the current window, deliver the plans and return the answers."""
 
-        async def one(host: str) -> Report:
-            return decode_report(await self._processes[host].exchange(encode_plan(plans[host])))
+        async def one(host: str) -> list[Report]:
+            return decode_reports(await self._processes[host].exchange(encode_lines(plans[host])))
 
-        async def everyone() -> dict[str, Report]:
+        async def everyone() -> dict[str, list[Report]]:
             await asyncio.sleep(self._due_s - time.monotonic())
-            self._due_s = time.monotonic() + max((plan.window_s for plan in plans.values()), default=0.0)
+            self._due_s = time.monotonic() + max((own[0].window_s for own in plans.values()), default=0.0)
             return dict(zip(plans, await asyncio.gather(*map(one, plans)), strict=True))
 
         reports = self._runner.run(everyone())
-        self.reports |= reports
+        self.reports |= {host: own[0] for host, own in reports.items()}
         return reports
 
 
 @contextlib.contextmanager
 def probers(
-    fabric: Fabric,
+    fabric: Fabric | RailFabric,
     *,
     window_s: float = 0.5,
     skews: Mapping[str, Skew] | None = None,
@@ -89,14 +92,26 @@ def probers(
     plain, token = (sys.executable, "-S", "-P", "-m", child.__name__), secrets.token_urlsafe()
     processes = {
         host: ProberProcess(
-            host, address, token, log_line=_log, command=(*fabric.inside(host), *special.get(host, plain))
+            host,
+            partial(_networks, fabric, host),
+            token,
+            log_line=_log,
+            command=(*fabric.inside(host), *special.get(host, plain)),
         )
-        for host, address in fabric.hosts.items()
+        for host in fabric.hosts
     }
     with asyncio.Runner() as runner, contextlib.ExitStack() as stack:
         for process in processes.values():
             stack.callback(lambda process=process: runner.run(process.close()))  # type: ignore[misc]
         yield Probers(runner, processes, window_s)
+
+
+def _networks(fabric: Fabric | RailFabric, host: str) -> dict[str, ProbedNetwork]:
+    """Find the networks as the agent of a job that trains over all rails would."""
+    if isinstance(fabric, Fabric):
+        return {fabric.hosts[host]: ProbedNetwork()}
+    addresses = fabric.hosts[host], fabric.rails[0].hosts[host]
+    return fabric.call(host, find_networks, None, *addresses, None, {"NCCL_SOCKET_IFNAME": "rail"})
 
 
 def _log(line: str) -> None:

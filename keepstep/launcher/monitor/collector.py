@@ -42,8 +42,8 @@ def run_collector(own: ProberOptions, options: CollectorOptions) -> None:
 async def _serve(
     own: ProberOptions, options: CollectorOptions, sock: socket.socket, log_line: LogLine
 ) -> None:
-    address = own.address or sock.getsockname()[0]
-    if is_wildcard(address):
+    address = sock.getsockname()[0]
+    if is_wildcard(address) and own.selection is None:
         raise UsageError(
             f"--bind {options.bind} does not determine this host's address: add --net-address ADDR"
         )

@@ -49,8 +49,7 @@ class MonitoredHost:
         self._last_problem = ""
 
     async def run(self) -> None:
-        local_address = await self._first_contact()
-        address = self._options.address or local_address
+        address = await self._first_contact()
         prober = make_prober(self._options, address, self._hello.token, self._log_line)
         try:
             while True:

@@ -45,7 +45,9 @@ class Collector:
         self._window += 1
         self._networks = {host: self._networks.get(host, []) for host in sorted(hosts)}
         self._enrol()
-        self.window_s = self._fixed_window_s or choose_window_s(len(self._networks), busy_s, self._most_networks())
+        self.window_s = self._fixed_window_s or choose_window_s(
+            len(self._networks), busy_s, self._most_networks()
+        )
         self._too_slow = busy_s > self.window_s
         window = ProbePlan(collector=self._id, window=self._window, window_s=self.window_s)
         by_plane = [plane.plans(window) for plane in self._planes.values()]
@@ -85,7 +87,10 @@ class Collector:
         for plane in self._planes.values():
             for warning in (*plane.warnings(), *self._missing_hosts(plane)):
                 labels[warning].append(plane.label)
-        warnings = [f"{', '.join(filter(None, names))}: {text}" if any(names) else text for text, names in labels.items()]
+        warnings = [
+            f"{', '.join(filter(None, names))}: {text}" if any(names) else text
+            for text, names in labels.items()
+        ]
         if self._too_slow:
             warnings.append(
                 f"the analysis takes longer than the window of {self.window_s:g}s: raise --net-window"
@@ -128,7 +133,9 @@ class Collector:
             return document | {"hosts": sorted(set(document["hosts"]))}
         for key in ("devices", "links"):
             document[key] = list({tuple(item.values()): item for item in document[key]}.values())
-        document["findings"].sort(key=lambda finding: (finding["symptom"] not in ("loss", "corruption"), -finding["score"]))
+        document["findings"].sort(
+            key=lambda finding: (finding["symptom"] not in ("loss", "corruption"), -finding["score"])
+        )
         return document | {"warnings": self.warnings(), "hosts": _combine_rows(document["hosts"])}
 
     def _enrol(self) -> None:
@@ -147,8 +154,7 @@ class Collector:
             plane.enrol(members[name])
         default = self._planes[""]
         if len(self._planes) > 1 and default.members:
-            [(usual, _)] = Counter(member.interface for member in default.members.values()).most_common(1)
-            default.label = "default" if usual in self._planes else usual
+            default.label = "default" if default.interface in self._planes else default.interface
 
     def _most_networks(self) -> int:
         return max([1, *map(len, self._networks.values())])
@@ -158,7 +164,9 @@ class Collector:
         return max(self._planes.values(), key=lambda plane: (plane.clock_count, plane.used))
 
     def _missing_hosts(self, plane: NetworkPlane) -> Iterator[str]:
-        missing = [host for host, networks in self._networks.items() if networks and host not in plane.members]
+        missing = [
+            host for host, networks in self._networks.items() if networks and host not in plane.members
+        ]
         if missing and plane.members:
             yield (
                 f"not probed on {some_hosts(missing)}: give the interface an address there, or, if its name "

@@ -19,8 +19,8 @@ from keepstep.monitor.network.messages import (
     FLOWS_PER_PAIR,
     MAX_NETWORKS,
     Inbound,
-    ProbedNetwork,
     Outbound,
+    ProbedNetwork,
     ProbePlan,
     ProberEndpoint,
     Report,
@@ -287,5 +287,12 @@ _report = _record(
     overflowed=_flag,
     rejected=_by_name(_unsigned),
     cpu_s=_number(0, 1e12, float, int),
-    network=_record(ProbedNetwork, name=_label, interface=_label, port=_label, used=_flag, traffic_class=_number(0, 255, int)),
+    network=_record(
+        ProbedNetwork,
+        name=_label,
+        interface=_label,
+        port=_label,
+        used=_flag,
+        traffic_class=_number(0, 255, int),
+    ),
 )

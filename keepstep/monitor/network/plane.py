@@ -53,6 +53,12 @@ class NetworkPlane:
         return any(member.used for member in self.members.values())
 
     @property
+    def interface(self) -> str:
+        """The name that most hosts have for their interface on this network."""
+        counts = Counter(member.interface for member in self.members.values())
+        return max(counts, key=counts.__getitem__, default="")
+
+    @property
     def clock_count(self) -> int:
         """The number of hosts with a clock estimate."""
         return len(self._tracker.estimates())
@@ -63,7 +69,9 @@ class NetworkPlane:
         members = {host: member for host, member in hosts.items() if member is not None}
         changed, self.members = members != self.members, members
         if changed and self._topology is not None:
-            rail = self._topology.for_rail({host: member.port for host, member in members.items()})
+            rail = self._topology.for_rail(
+                {host: member.port for host, member in members.items()}, self.interface
+            )
             if rail is self._topology and not self.used:
                 rail = None  # a file without rails describes the job's network
             if rail is not self._rail_topology:
@@ -92,7 +100,13 @@ class NetworkPlane:
             )
         return plans
 
-    def ingest(self, reports: Mapping[str, Report], now: float, invalid: Mapping[str, str], failures: Mapping[str, str]) -> None:
+    def ingest(
+        self,
+        reports: Mapping[str, Report],
+        now: float,
+        invalid: Mapping[str, str],
+        failures: Mapping[str, str],
+    ) -> None:
         """Analyse one window's reports. The arguments are those of `Collector.ingest`."""
         reports = self._accept(reports, dict(invalid), failures)
         self._tracker.update(reports)
@@ -231,7 +245,10 @@ class NetworkPlane:
         ends = {end for cell in self._cells for end in (cell.source, cell.target)}
         return {
             "hosts": sorted(ends.union(self._roster.hosts)),
-            "pairs": [{key: getattr(cell, key) for key in _CELL_KEYS} | {"network": self.label} for cell in self._cells],
+            "pairs": [
+                {key: getattr(cell, key) for key in _CELL_KEYS} | {"network": self.label}
+                for cell in self._cells
+            ],
         }
 
     def diagnosis(self) -> Document:
@@ -251,7 +268,9 @@ class NetworkPlane:
             "unconfirmed": [finding_json(finding) for finding in unconfirmed],
             "devices": [device_json(device) for device in sorted(devices)],
             "links": sorted(map(link_json, links), key=lambda link: tuple(link.values())),
-            "networks": [{"name": self.label, "used": self.used, "hosts": len(self.members)}] if self.members else [],
+            "networks": [{"name": self.label, "used": self.used, "hosts": len(self.members)}]
+            if self.members
+            else [],
             "hosts": [
                 {
                     "host": name,

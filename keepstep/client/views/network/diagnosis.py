@@ -49,7 +49,10 @@ def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
             f"{seen['lost']:,} lost ({percent(seen['lost'] / seen['sent'])}), {seen['corrupt']:,} damaged."
         )
     if networks := [network for network in document.get("networks", ()) if network["name"]]:
-        names = (network["name"] + ("" if network.get("used") else " (not used by the job)") for network in networks)
+        names = (
+            network["name"] + ("" if network.get("used") else " (not used by the job)")
+            for network in networks
+        )
         yield Text(f"Networks: {name_list(names, MAX_NETWORK_NAMES)}.")
     for line in gap_lines(document):
         yield Text(line, "yellow")

@@ -79,7 +79,11 @@ def _worst_pairs(pairs: Sequence[_Pair], name: str, most: int, width: int) -> It
     names_width = sum(max(len(pair[label]) for pair in shown) + 2 for label in labels)
     columns = list(MEASURES) if width >= FULL_TABLE_WIDTH + names_width else [name]
     rows = (
-        (*(pair[label] for label in labels), *(_figure(pair, column) for column in columns), f"{pair['sent']:,}")
+        (
+            *(pair[label] for label in labels),
+            *(_figure(pair, column) for column in columns),
+            f"{pair['sent']:,}",
+        )
         for pair in shown
     )
     yield Text(f"Worst pairs by {name}:", "bold")

@@ -1,11 +1,12 @@
-"""Read a topology file: Slurm's topology.conf, or the format in docs/reference/topology.md."""
+"""Read a topology file: Slurm's topology.conf, the output of `ibnetdiscover`, or Keepstep's own format."""
 
 from __future__ import annotations
 
 import graphlib
 import ipaddress
+import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
@@ -14,6 +15,7 @@ from keepstep.inputs.limits import MAX_LINE_BYTES, MAX_TOPOLOGY_BYTES, MAX_TOPOL
 from keepstep.inputs.messages import closest, quoted
 from keepstep.monitor.network.paths.graph import Topology
 from keepstep.monitor.network.paths.hostlist import HostlistError, TooManyNamesError, expand
+from keepstep.monitor.network.paths.ibnetdiscover import is_ibnetdiscover, parse_ibnetdiscover
 
 __all__ = ["Topology", "read_topology"]
 
@@ -27,18 +29,23 @@ _TYPOGRAPHIC = re.compile("[\u200b\u2010-\u2015\u2018\u2019\u201c\u201d\u2212]")
 
 
 def read_topology(path: FilePath) -> Topology:
-    """Read a file in either format. Raises UsageError, which names the first bad line."""
+    """Read a file in any format. Raises UsageError, which names the first bad line."""
+    lines = read_lines(path, limit_bytes=MAX_TOPOLOGY_BYTES)
+    first = next((item for item in lines if item[1].partition("#")[0].strip()), (1, ""))
+    lines = itertools.chain([first], lines)
+    if is_ibnetdiscover(first[1]):
+        return parse_ibnetdiscover(str(path), lines)
     reader = _Reader(str(path))
-    for line, text in _statements(path):
+    for line, text in _statements(path, lines):
         reader.read(line, text)
     return reader.finish()
 
 
-def _statements(path: FilePath) -> Iterator[tuple[int, str]]:
+def _statements(path: FilePath, lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
     """Yield each statement, without comments and with continuation lines joined, and its first line."""
     parts: list[str] = []
     first = size = 0
-    for number, line in read_lines(path, limit_bytes=MAX_TOPOLOGY_BYTES):
+    for number, line in lines:
         text = line.partition("#")[0].rstrip()
         if not parts:
             first, size = number, 0
@@ -68,6 +75,7 @@ class _Reader:
         self._links_left = MAX_TOPOLOGY_ITEMS
         self._hosts: dict[str, set[str]] = {}
         self._addresses: dict[str, str] = {}
+        self._rails: dict[str, set[str]] = {}
 
     def read(self, line: int, text: str) -> None:
         self._line = line
@@ -112,7 +120,14 @@ class _Reader:
         if not self._hosts:
             example = "Nodes=" if self._slurm else "hosts="
             raise UsageError(f"{self._name} lists no hosts: give a switch {example}gpu[01-16], for example")
-        return Topology(self._name, neighbours, self._hosts, self._addresses, exact=not self._slurm)
+        if self._rails and (others := set().union(*self._hosts.values()) - self._rails.keys()):
+            self._line, leaf = min((self._defined_at[leaf], leaf) for leaf in others)
+            raise self._error(
+                f"the switch {quoted(leaf)} has no rail, unlike others: add one, as in rail=eth0"
+            )
+        return Topology(
+            self._name, neighbours, self._hosts, self._addresses, exact=not self._slurm, rails=self._rails
+        )
 
     def _slurm_switch(self, text: str) -> None:
         settings = self._settings(text, _SLURM_KEYS)
@@ -131,21 +146,21 @@ class _Reader:
             self._connect(names, self._expand(settings["Switches"]))
         elif "Nodes" in settings:
             self._attach(names[0], settings["Nodes"])
-        else:
-            raise self._error(f"the switch {quoted(names[0])} has no children: add Nodes= or Switches=")
 
     def _switch(self, text: str) -> None:
         expression, *rest = text.split(None, 1) or [""]
         if not expression or "=" in expression:
             raise self._error("the switch has no name: write it as in `switch leaf0 hosts=gpu[01-16]`")
         names = self._expand(expression)
-        settings = self._settings("".join(rest), ("hosts", "addresses"))
+        settings = self._settings("".join(rest), ("hosts", "addresses", "rail"))
         if settings and len(names) > 1:
             raise self._error(f"{quoted(expression)} names several switches: give each its own line")
         for name in names:
             self._define(name)
         if "hosts" in settings:
             self._attach(names[0], settings["hosts"])
+        if "rail" in settings:
+            self._rails[names[0]] = set(self._expand(settings["rail"]))
         if "addresses" in settings:
             for address in self._expand(settings["addresses"]):
                 self._own(names[0], address)
@@ -173,9 +188,12 @@ class _Reader:
             if key in settings:
                 raise self._error(f"{key} appears twice: keep one")
             settings[key] = found[2] or found[3] or ""
-            if not settings[key]:
+            # Slurm allows an empty leaf, for nodes that join later.
+            if not settings[key] and key != "Nodes":
                 raise self._error(f"{key} has no value")
             position = found.end()
+        if settings.get("Nodes") in ("", "(null)"):
+            del settings["Nodes"]
         return settings
 
     def _expand(self, expression: str) -> list[str]:

@@ -79,7 +79,9 @@ def _serve(clock: Clock | None) -> None:
         for address, fields in settings["networks"].items():
             network, sockets = ProbedNetwork(**fields), open_sockets(address, settings["first_port"])
             direct_sockets(sockets, network)
-            probers[network] = stack.enter_context(closing(Prober(settings["host"], sockets, key, clock, share)))
+            probers[network] = stack.enter_context(
+                closing(Prober(settings["host"], sockets, key, clock, share))
+            )
         _probe(source, probers)
 
 
@@ -87,7 +89,9 @@ def _probe(source: _Input, probers: Mapping[ProbedNetwork, Prober]) -> None:
     """Serve one network in each turn, so that the work per second is the same for any number of them."""
     turned_s = time.monotonic()
     for due in itertools.cycle(probers.values()):
-        urgent = {descriptor: prober for prober in probers.values() for descriptor in prober.urgent_descriptors()}
+        urgent = {
+            descriptor: prober for prober in probers.values() for descriptor in prober.urgent_descriptors()
+        }
         pause_s = max(0.0, turned_s + random.uniform(*PAUSE_S) - time.monotonic())
         if (payload := source.next(pause_s, list(urgent))) is not None:
             try:

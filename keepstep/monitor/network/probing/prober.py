@@ -39,7 +39,12 @@ class Prober:
     """
 
     def __init__(
-        self, host: str, sockets: Sequence[socket.socket], key: bytes, clock: Clock | None = None, share: float = 1.0
+        self,
+        host: str,
+        sockets: Sequence[socket.socket],
+        key: bytes,
+        clock: Clock | None = None,
+        share: float = 1.0,
     ) -> None:
         address, incarnation = sockets[0].getsockname()[0], secrets.randbits(63)
         self.endpoint = ProberEndpoint(
@@ -47,7 +52,7 @@ class Prober:
         )
         self._sockets, self._share = sockets, share
         self._flows = {udp.fileno(): flow for flow, udp in enumerate(sockets)}
-        self._timestamps = Timestamps(clock, open_hardware_clock(address))
+        self._timestamps = Timestamps(clock, open_hardware_clock(address, share))
         self._poller = select.epoll()
         for udp in sockets:
             self._timestamps.enable(udp)

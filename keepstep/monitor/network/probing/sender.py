@@ -72,7 +72,14 @@ class Sender:
     """
 
     def __init__(
-        self, key: bytes, incarnation: int, send: Send, rejected: Counter[str], *, hardware: bool = False, share: float = 1.0
+        self,
+        key: bytes,
+        incarnation: int,
+        send: Send,
+        rejected: Counter[str],
+        *,
+        hardware: bool = False,
+        share: float = 1.0,
     ) -> None:
         self._signer, self._incarnation = packets.ProbeSigner(key), incarnation
         self._send, self._rejected, self._hardware = send, rejected, hardware

@@ -12,9 +12,11 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import EMPTY, decode_summary, encode_summary, to_json
 from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
 from keepstep.monitor.network.matrix import FLOOR_WINDOWS, Matrix, join_reports
+from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.monitor.network.roster import MAX_MISSED_WINDOWS
 from keepstep.monitor.network.windows import choose_window_s
-from tests.support.net_reports import DELAY_NS, EXCESS_NS, SimulatedFleet
+from tests.support.ibnetdiscover import ibnetdiscover
+from tests.support.net_reports import DELAY_NS, EXCESS_NS, SimulatedFleet, SimulatedRails
 
 SENT = 160
 
@@ -34,8 +36,8 @@ def collector(fleet):
 def step(fleet, collector, change, **problems):
     """Run one window in which `change` replaces h1's report, or drops it by returning None."""
     reports = fleet.exchange(collector.plans(fleet.hosts))
-    reports["h1"] = change(reports["h1"])
-    collector.ingest({host: report for host, report in reports.items() if report}, now=99.0, **problems)
+    reports["h1"] = [change(*reports["h1"])]
+    collector.ingest({host: report for host, report in reports.items() if all(report)}, now=99.0, **problems)
 
 
 def pairs(collector):
@@ -66,7 +68,7 @@ def test_delays_are_on_corrected_clocks(collector):
 
 def test_plans_carry_the_drift_relative_to_each_peer(fleet, collector):
     expected = fleet.drift_ppb["h1"] - fleet.drift_ppb["h2"]
-    assert collector.plans(fleet.hosts)["h1"].drift_ppb["h2"] == pytest.approx(expected, abs=20)
+    assert collector.plans(fleet.hosts)["h1"][0].drift_ppb["h2"] == pytest.approx(expected, abs=20)
 
 
 def test_standing_queue_counts_as_queueing_in_its_direction_only(fleet, collector):
@@ -78,7 +80,9 @@ def test_standing_queue_counts_as_queueing_in_its_direction_only(fleet, collecto
 
 def test_lasting_delay_stops_counting_as_queueing(fleet, collector):
     reports = fleet.exchange(collector.plans(fleet.hosts))
-    short = next(join_reports(reports, collector.summary().clocks))
+    short = next(
+        join_reports({host: report for host, (report,) in reports.items()}, collector.summary().clocks)
+    )
     matrix = Matrix()
     matrix.update([short])
     cells = [matrix.update([replace(short, base_ns=10**6)])[0] for _ in range(2 * FLOOR_WINDOWS)]
@@ -170,7 +174,7 @@ def test_extreme_values_in_one_report_do_not_stop_the_others(fleet, collector):
         for name in EMPTY:
             to_json(collector.document(name))
         assert pairs(collector)["h2", "h4"]["p50_ns"] == pytest.approx(DELAY_NS + EXCESS_NS[1], abs=1000)
-    for plan in collector.plans(fleet.hosts).values():
+    for (plan,) in collector.plans(fleet.hosts).values():
         decode_plan(encode_plan(plan))
 
 
@@ -180,7 +184,7 @@ def test_silent_host_leaves_the_mesh_and_a_departed_one_the_documents(fleet, col
         step(fleet, collector, lambda report: None)
     fleet.hosts.remove("h5")
     plans = collector.plans(fleet.hosts)
-    assert [peer.host for peer in plans["h0"].peers] == ["h2", "h3", "h4"]
+    assert [peer.host for peer in plans["h0"][0].peers] == ["h2", "h3", "h4"]
     assert not collector.summary().hosts["h1"].reporting
     assert "h5" not in collector.summary().hosts
 
@@ -208,7 +212,36 @@ def test_blocked_probes_give_a_warning(fleet, collector):
 
 def test_window_grows_with_the_fleet_and_on_a_slow_machine():
     assert [choose_window_s(hosts) for hosts in (2, 256, 1024)] == [2, 2, 7]
-    assert Collector().plans(["h0"], busy_s=3.0)["h0"].window_s == 9
+    assert Collector().plans(["h0"], busy_s=3.0)["h0"][0].window_s == 9
     fixed = Collector(window_s=1.0)
-    assert fixed.plans(["h0"], busy_s=3.0)["h0"].window_s == 1
+    assert fixed.plans(["h0"], busy_s=3.0)["h0"][0].window_s == 1
     assert "raise --net-window" in fixed.warnings()[0]
+
+
+def test_user_timestamps_give_a_warning_that_delays_are_not_judged(fleet, collector):
+    step(fleet, collector, lambda report: replace(report, timestamps="user"))
+    assert "delay and congestion cannot be judged for h1," in collector.document("diagnosis")["warnings"][0]
+
+
+def test_each_network_has_its_own_findings_and_topology(tmp_path):
+    rails, file = SimulatedRails(3), tmp_path / "topology"
+    file.write_text(
+        ibnetdiscover({f"leaf-{rail}": [f"{host} {rail}" for host in rails.hosts] for rail in ("ib0", "ib1")})
+    )
+    rails.fleets["ib1"].lost["h1"] = rails.fleets["eth0"].lost["h0"] = 1
+    rails.run(collector := Collector(read_topology(file)), 5)
+    summary = collector.summary()
+    assert [
+        (found.network, found.component.source.name, found.used, found.switch_port)
+        for found in summary.findings
+    ] == [("eth0", "h0", False, ""), ("ib1", "h1", True, "leaf-ib1 port 2")]
+    assert (summary.window_s, summary.hosts["h2"].lost, len(summary.clocks)) == (3, 64, 3)
+    assert decode_summary(encode_summary(summary)) == summary and not collector.warnings()
+
+
+def test_a_missing_rail_and_a_short_window_give_warnings():
+    rails = SimulatedRails(3)
+    rails.fleets["ib1"].hosts.remove("h2")
+    rails.run(collector := Collector(window_s=1.0), 2)
+    missing, short = collector.warnings()
+    assert missing.startswith("ib1: not probed on h2") and short.endswith("raise --net-window to 3s")

@@ -1,0 +1,128 @@
+"""Choose the networks that the fleet monitor probes on this host, and tell which of them a job uses."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from keepstep.config.addresses import is_loopback, own_address
+from keepstep.config.interfaces import (
+    GLOO_VARIABLE,
+    configured_interfaces,
+    is_subnet,
+    local_interfaces,
+    select_interfaces,
+)
+from keepstep.errors import UsageError
+from keepstep.monitor.network.messages import MAX_NETWORKS, ProbedNetwork
+from keepstep.monitor.sources.rdma_ports import nccl_selects, nccl_settings, port_of_interface
+
+DEVICES = Path("/dev")
+
+
+def select_networks(selection: str) -> dict[str, str]:
+    """Resolve --net-address to the networks' names by address. Raises UsageError.
+
+    A single network has no name, so each host may select it in its own way.
+    """
+    interfaces = {entry.address: entry.name for entry in local_interfaces()}
+    names = {}
+    for selector in selection.split(","):
+        address = own_address(selector, "--net-address")
+        if len(matches := select_interfaces(selector)) > 1:
+            names.update({entry.address: entry.name for entry in matches})
+        else:
+            names[address] = selector if is_subnet(selector) else interfaces.get(address, "")
+    if len(names) > MAX_NETWORKS:
+        raise UsageError(
+            f"--net-address {selection} selects {len(names)} networks: select at most {MAX_NETWORKS}"
+        )
+    if len(set(names.values())) < len(names):
+        raise UsageError(
+            f"--net-address {selection} has two addresses of one interface: keep one, or give subnets"
+        )
+    return names if len(names) > 1 else dict.fromkeys(names, "")
+
+
+def find_networks(
+    selection: str | None,
+    control_address: str,
+    data_address: str | None,
+    traffic_class: int | None,
+    environ: Mapping[str, str] = os.environ,
+) -> dict[str, ProbedNetwork]:
+    """Return the networks to probe, by this host's address on each.
+
+    Args:
+        selection: The value of --net-address. None selects the collector's network and those for training.
+        control_address: The address that leads to the collector.
+        data_address: The address for gloo and mirrors. None without a job, when every network counts as used.
+        traffic_class: For the networks that are used. None takes NCCL_IB_TC on RDMA ports.
+
+    Raises:
+        UsageError: If the selection is invalid, or there are too many networks.
+    """
+    interfaces = {entry.address: entry.name for entry in local_interfaces()}
+    nccl = nccl_settings(environ)
+    used = [data_address or control_address]
+    if not is_loopback(used[0]):  # otherwise nothing leaves this machine, and nor may probes
+        used += _training_addresses(environ, with_rdma=data_address is None or _can_use_rdma())
+    if selection is None:
+        by_interface: dict[str, str] = {}
+        for address in used if is_loopback(control_address) else (control_address, *used):
+            by_interface.setdefault(interfaces.get(address, ""), address)
+        names = {address: name if index else "" for index, (name, address) in enumerate(by_interface.items())}
+        if len(names) > MAX_NETWORKS:
+            raise UsageError(
+                f"this host has {len(names)} networks: select at most {MAX_NETWORKS} with --net-address"
+            )
+    else:
+        names = select_networks(selection)
+        if control_address in names and "" not in names.values():
+            names[control_address] = ""
+        # Nothing else says where the job trains, as with RDMA over a bond or a VLAN.
+        if data_address is None or set(used) == {control_address}:
+            used += names
+    used_interfaces = {interfaces.get(address, "") for address in used}
+    networks = {}
+    for address, name in names.items():
+        interface = interfaces.get(address, "")
+        port, is_used = port_of_interface(interface), interface in used_interfaces
+        chosen_class = traffic_class
+        if chosen_class is None:
+            chosen_class = _nccl_traffic_class(nccl) if port != interface and nccl_selects(port, nccl) else 0
+        networks[address] = ProbedNetwork(name, interface, port, is_used, chosen_class if is_used else 0)
+    return networks
+
+
+def _training_addresses(environ: Mapping[str, str], *, with_rdma: bool) -> list[str]:
+    """Return the addresses of the interfaces over which gloo and NCCL are set up to send data."""
+    nccl = nccl_settings(environ)
+    rails = [
+        entry
+        for entry in (local_interfaces() if with_rdma else ())
+        if (port := port_of_interface(entry.name)) != entry.name and nccl_selects(port, nccl)
+    ]
+    # With RDMA, NCCL uses its sockets only to set up connections.
+    sockets = [
+        entry
+        for setting, selected in configured_interfaces(environ).items()
+        if setting.startswith(GLOO_VARIABLE) or not rails
+        for entry in selected
+    ]
+    return [entry.address for entry in (*sockets, *rails) if not is_loopback(entry.address)]
+
+
+def _can_use_rdma() -> bool:
+    """Return whether this machine or container has both GPUs (NVIDIA or AMD) and RDMA devices."""
+    return (DEVICES / "infiniband").exists() and any(
+        (DEVICES / name).exists() for name in ("nvidiactl", "kfd")
+    )
+
+
+def _nccl_traffic_class(settings: Mapping[str, str]) -> int:
+    try:
+        return max(0, int(settings.get("NCCL_IB_TC", "0"), 0)) % 256
+    except ValueError:  # NCCL then uses its default too
+        return 0
