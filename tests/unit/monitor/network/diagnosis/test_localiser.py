@@ -56,7 +56,7 @@ def test_fault_is_confirmed_in_two_windows_and_clears_after_repair(component, fa
     assert (finding.component, finding.symptom, finding.windows) == (component, symptom, 2)
     assert finding.value == pytest.approx(value, rel=0.5)
     assert finding.alternatives == ()
-    assert monitor.step({}) == [finding]
+    assert monitor.step({}) == [replace(finding, clearing=True)]
     assert monitor.step({}) == []
 
 
