@@ -143,6 +143,11 @@ BUDGETS = {
             Budget(f"{fault}_named", 0.95, f"Trials in which a {fault.replace('_', ' ')} is named", "{:.0%}", at_least=True, of="fabric_trials", tolerance=1.1)
             for fault in ("lossy_link", "congested_link", "bad_switch")
         ),
+        *(
+            Budget(f"{key}_named", 0.95, f"Trials in which {fault} is named", "{:.0%}", at_least=True, of="rails_trials", tolerance=1.1)
+            for key, fault in (("rail", "a host's lossy rail"), ("rail_leaf", "a rail's failed leaf"), ("management", "a lossy management link"))
+        ),
+        Budget("rails_cpu_ratio", 1.1, "The prober's CPU time with eight rails, relative to one network", RATIO, tolerance=1.2),
     ),
     "dashboard": (
         Budget("incident_shown_max_s", 2, "From a kill until the dashboard shows it (maximum)", SECONDS),
@@ -199,7 +204,14 @@ REQUIRED_FIGURES = {
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
     "scaling": ("simulate_ratio", "report_ratio"),
     "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),
-    "localise": ("precision_100k", "recall_100k", "false_alarm_rate", "solve_1024_s", "fabric_trials"),
+    "localise": (
+        "precision_100k",
+        "recall_100k",
+        "false_alarm_rate",
+        "solve_1024_s",
+        "fabric_trials",
+        "rails_trials",
+    ),
     "dashboard": ("incident_shown_max_s", "timeline_shown_max_s", "dashboard_kills"),
     "peers": tuple(
         key

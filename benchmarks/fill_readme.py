@@ -152,6 +152,10 @@ TABLES = {
         "Named on the fabric: lossy link, congested link, bad switch": "{lossy_link_named:.0f}, {congested_link_named:.0f}, {bad_switch_named:.0f} of {fabric_trials:.0f} each",
         "Windows until then (medians)": "{lossy_link_median_windows:.0f}, {congested_link_median_windows:.0f}, {bad_switch_median_windows:.0f}",
         "Wrong findings on the fabric, in total": "{fabric_wrong_findings:.0f}",
+        "Named with rails: a host's lossy rail, a failed leaf, a lossy management link": "{rail_named:.0f}, {rail_leaf_named:.0f}, {management_named:.0f} of {rails_trials:.0f} each",
+        "Windows until then, with rails (medians)": "{rail_median_windows:.0f}, {rail_leaf_median_windows:.0f}, {management_median_windows:.0f}",
+        "Wrong findings with rails, in total": "{rails_wrong_findings:.0f}",
+        "A prober's share of a core: one network, eight rails and a management network": "{one_network_cpu_share:.1%}, {eight_rails_cpu_share:.1%}",
     },
     "collector": {
         "CPU time per window: 128 hosts, 1,024 hosts": "{analysis_128_s:.2f} s, {analysis_1024_s:.2f} s",
