@@ -108,10 +108,11 @@ class PartitionCheck:
     """Probes that test whether a connected node is partitioned from the others.
 
     `missing` holds the nodes in `asked` that could not reach it. `others_connected` is True if the first node in
-    `asked` reached the second.
+    `asked` reached the second. `unreached` holds the nodes with copies of its state that the first has yet to reach.
     """
 
     asked: tuple[str, ...]
+    unreached: set[str]
     began_s: float
     published: int
     missing: set[str] = field(default_factory=set)

@@ -14,6 +14,7 @@ can host the store, is restarting. A silent node gets a few seconds to return, u
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
@@ -274,12 +275,17 @@ def _is_blamed(state: JobState, node: NodeState) -> bool:
     return state.config.observe or not holds_last_copy(state, node.name)
 
 
-def is_dispensable(state: JobState, node: NodeState) -> bool:
-    """Return whether other nodes can run this node's ranks and hold replicas or mirrors of their state."""
+def is_dispensable(state: JobState, node: NodeState, unreached: Collection[str] = ()) -> bool:
+    """Return whether other nodes can run this node's ranks and hold replicas or mirrors of their state.
+
+    Copies on the `unreached` nodes do not count.
+    """
     if not _loss_is_actionable(state, node):
         return False
     ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
-    return all(survives_without_nodes(state, rank, (node.name,)) for rank in ranks if rank is not None)
+    return all(
+        survives_without_nodes(state, rank, (node.name, *unreached)) for rank in ranks if rank is not None
+    )
 
 
 def declare_lost(state: JobState, node: NodeState, reason: str, now_s: float) -> None:

@@ -6,6 +6,7 @@ declared lost if it alone is isolated. If the network splits into larger parts, 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
@@ -16,11 +17,13 @@ from keepstep.core.job.failures.node_failure import (
     declare_lost,
     is_dispensable,
 )
+from keepstep.core.job.protection.copies import live_holders, mirror_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import AgentConnectionState, NodeState, PartitionCheck
 
 MAX_PROBERS = 8
 MAX_CONCURRENT_CHECKS = 8  # concurrent checks; thousands of agents report if the whole network fails
+MAX_PROBED_REPLICAS = 3
 VALID_S = 2.0
 
 
@@ -41,7 +44,7 @@ def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: flo
         pass  # handled by `node_failure`
     elif call is None:
         _start_check(state, node, now_s)
-    elif _is_isolated(state, call) and is_dispensable(state, node):
+    elif _is_isolated(state, call) and is_dispensable(state, node, call.unreached):
         node.since_s, node.isolated = call.began_s, True
         probers = ", ".join(sorted(call.missing))
         declare_lost(
@@ -54,13 +57,22 @@ def partition_probe_answered(state: JobState, event: ProbeAnswered) -> None:
     for name, call in state.peer_directory.partition_checks.items():
         if event.node == name and event.outcome == SILENT:
             call.missing.add(event.by)
-        elif (event.by, event.node) == call.asked[:2] and event.outcome != SILENT:
-            call.others_connected = True
+        elif event.by == call.asked[0] and event.outcome != SILENT:
+            call.others_connected |= event.node == call.asked[1]
+            call.unreached.discard(event.node)
 
 
 def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
     still_training = state.published >= call.published + PROGRESS_EVIDENCE_STEPS
     return call.others_connected and call.missing.issuperset(call.asked) and not still_training
+
+
+def _nodes_with_copies(state: JobState, node: NodeState) -> Iterator[str]:
+    """Yield the nodes with the mirrors of a node's ranks, and those with their first few replicas."""
+    for worker in state.members.of_node(node.name):
+        if (rank := state.rank_of(worker.number)) is not None:
+            yield from mirror_nodes(state, rank)
+            yield from (holder.node for holder in islice(live_holders(state, rank), MAX_PROBED_REPLICAS))
 
 
 def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
@@ -72,7 +84,15 @@ def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
     if len(others) < 2:
         return  # with two nodes, the faulty side cannot be identified
     asked = tuple(other.name for other in others)
-    calls[node.name] = PartitionCheck(asked=asked, began_s=now_s, published=state.published)
+    # A failed switch may have cut off the copies too, although their agents are connected.
+    unreached = {name for name in _nodes_with_copies(state, node) if name in connected_nodes} - {
+        node.name,
+        asked[0],
+    }
+    controls = [(asked[0], connected_nodes[name]) for name in sorted({asked[1], *unreached})]
+    calls[node.name] = PartitionCheck(
+        asked=asked, unreached=unreached, began_s=now_s, published=state.published
+    )
     timeout_s = state.config.probe_timeout_s
-    for by, probed in (*((name, node) for name in asked), (asked[0], others[1])):
+    for by, probed in (*((name, node) for name in asked), *controls):
         state.actions.append(Probe(node=probed.name, peer=probed.peer, by=by, timeout_s=timeout_s))

@@ -45,6 +45,13 @@ def test_partitioned_node_with_the_last_copy_is_kept() -> None:
     assert not is_lost_at_its_next_report(job)
 
 
+@pytest.mark.parametrize(("connected", "lost"), [("acde", True), ("ace", False)])
+def test_partitioned_node_is_kept_if_its_replicas_are_cut_off_too(connected: str, lost: bool) -> None:
+    job = cluster(dict.fromkeys("abcde", 2), world_size=8, shards="xxyyxxyy")
+    run_partition_check(job, connected)
+    assert is_lost_at_its_next_report(job) == lost
+
+
 def test_partitioned_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node()
     run_partition_check(job, "ac")
