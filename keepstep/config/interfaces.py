@@ -6,13 +6,12 @@ import ipaddress
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import psutil
 
+from keepstep.monitor.sources.rdma_ports import nccl_settings
+
 GLOO_VARIABLE, NCCL_VARIABLE = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
-NCCL_SYSTEM_FILE = "/etc/nccl.conf"
-_MAX_FILE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +67,7 @@ def configured_interfaces(environ: Mapping[str, str]) -> dict[str, list[Interfac
     if len(names := environ.get(GLOO_VARIABLE, "")) > 1:
         selected = [entry for name in names.split(",") for entry in select_interfaces(name)]
         found[f"{GLOO_VARIABLE}={names}"] = _first_of_each(selected)
-    nccl = _nccl_settings(environ)
+    nccl = nccl_settings(environ)
     if len(pattern := nccl.get(NCCL_VARIABLE, "")) > 1:
         version = {"AF_INET": 4, "AF_INET6": 6}.get(nccl.get("NCCL_SOCKET_FAMILY", ""))
         selected = [
@@ -102,18 +101,3 @@ def _first_of_each(addresses: Sequence[InterfaceAddress]) -> list[InterfaceAddre
     for entry in addresses:
         first.setdefault(entry.name, entry)
     return list(first.values())
-
-
-def _nccl_settings(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment, completed from NCCL's configuration files. The first value of a name counts."""
-    settings = dict(environ)
-    for path in (environ.get("NCCL_CONF_FILE") or "~/.nccl.conf", NCCL_SYSTEM_FILE):
-        try:
-            with Path(path).expanduser().open(encoding="utf-8", errors="replace") as file:
-                lines = file.read(_MAX_FILE_BYTES).splitlines()
-        except (OSError, RuntimeError):  # NCCL skips such a file too; RuntimeError means no home directory
-            continue
-        for name, separator, value in (line.partition("=") for line in lines):
-            if separator:
-                settings.setdefault(name, value)
-    return settings

@@ -83,7 +83,8 @@ class Node:
         command = [
             *self.prefix, sys.executable, "-m", "keepstep", "agent",
             "--join", self._cluster.url, "--token-file", str(self._cluster.token_file),
-            "--node", self.name, "--slots", str(self.slots), "--advertise", self.address,
+            "--node", self.name, "--slots", str(self.slots),
+            *(("--advertise", self.address) if self.address else ()),
             "--log-dir", str(self.run_dir), *(("--labels", labels) if labels else ()),
             *(("--spare-node",) if self.spare else ()), *options,
         ]
@@ -230,8 +231,8 @@ class Cluster:
         prefix: Sequence[str] = (),
         start: bool = True,
     ) -> Node:
-        """Add a node. Its address defaults to the next one in 127.0.0.0/8."""
-        own = address or f"127.0.0.{len(self.nodes) + 2}"
+        """Add a node. Its address defaults to the next one in 127.0.0.0/8; with "", the agent chooses."""
+        own = f"127.0.0.{len(self.nodes) + 2}" if address is None else address
         node = self.nodes[name] = Node(self, name, own, slots, labels or {}, spare=spare)
         node.prefix = tuple(prefix)
         if start:

@@ -115,11 +115,6 @@ class ContainerJob:
         rows = [row for row in self.status()["workers"] if row["rank"] is not None]
         return [row["node"] for row in sorted(rows, key=lambda row: row["rank"])]
 
-    def sent_bytes(self, node: str) -> dict[str, int]:
-        """Return what a node has sent on each interface."""
-        lines = self.net.call(node, Path("/proc/thread-self/net/dev").read_text).splitlines()[2:]
-        return {line.split(":")[0].strip(): int(line.split(":")[1].split()[8]) for line in lines}
-
     def last_output(self) -> str:
         return "\n".join(
             "\n".join([f"--- {node}", *launcher.output.splitlines()[-2 * LAST_LINES :]])

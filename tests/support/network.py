@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import shutil
 import subprocess
@@ -54,6 +55,11 @@ class Namespaces:
     def ask(self, name: str) -> Ask:
         """Return a function that queries the controller from this host, as it is unreachable from outside."""
         return lambda address, path: self.call(name, get_json, address, path)
+
+    def sent_bytes(self, name: str) -> dict[str, int]:
+        """Return what a host has sent on each interface."""
+        links = json.loads(run_tool("ip", "-n", self.space(name), "-json", "-stats", "link"))
+        return {link["ifname"]: link["stats64"]["tx"]["bytes"] for link in links}
 
     def controller_on(self, name: str) -> dict[str, Any]:
         """Return the `Cluster` arguments that run the controller on this host."""

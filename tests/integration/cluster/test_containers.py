@@ -114,7 +114,7 @@ def test_job_survives_the_loss_of_a_worker_a_rail_and_the_controllers_node(
         assert_ends_like(job, baseline(4))
         assert len(job.ledger("incident_closed")) == 3, job.last_output()
         for node in net.hosts:
-            sent = job.sent_bytes(node)
+            sent = net.sent_bytes(node)
             assert sent["rail0"] > sent["mgmt0"] and sent["rail1"] > 0, (node, sent)
 
 
@@ -141,7 +141,8 @@ def test_link_that_is_down_for_three_seconds_costs_no_step(
 
 
 def test_job_on_the_management_network_of_two_machines_says_what_it_lacks(tmp_path: Path) -> None:
-    with training(tmp_path, 2, environment={"GLOO_SOCKET_IFNAME": "ib9"}) as job:
+    one_rank = ("--nnodes", "1", "--bind", "mgmt0:29400")  # its mirror is the only traffic
+    with training(tmp_path, 2, *one_rank, environment={"GLOO_SOCKET_IFNAME": "ib9"}) as job:
         launcher = job.launchers["node0"]
         permit(tmp_path, STEPS)
         slow = r"mirrors delay each step by \d+%: .* to node\d \(10\.1\.\d\.1\) at [\d.]+ \w+/s\. Select a faster network"

@@ -15,8 +15,9 @@ import psutil
 import pytest
 
 from keepstep.client.step_reports import kill_to_next_new_step_s
-from tests.integration.jobs import DDP, HOT, HSDP, reference, with_steps
-from tests.integration.nodes import Cluster, Node, assert_matches_baseline, cluster, network, permit
+from tests.integration.jobs import DDP, HOT, HSDP, SCRIPT, reference, with_steps
+from tests.integration.nodes import NETWORK, Cluster, Node, assert_matches_baseline, cluster, network, permit
+from tests.support.fabric import rail_fabric_or_skip
 
 ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 EVERY_STEP = {"KEEPSTEP_FINGERPRINT": "steps"}
@@ -212,6 +213,30 @@ def test_node_stops_its_workers_in_a_long_partition_and_can_rejoin(references: P
             "node0",
             "spare0",
         }
+
+
+def test_nodes_train_and_recover_on_a_rail_that_the_controller_lacks(
+    references: Path, tmp_path: Path
+) -> None:
+    baseline = reference(references, ARGUMENTS, 4)
+    permit(tmp_path, 6)
+    script = (str(SCRIPT), *ARGUMENTS, "--permit", str(tmp_path / "permit"))
+    environment = {**NETWORK, "KEEPSTEP_FINGERPRINT": "1", "GLOO_SOCKET_IFNAME": "rail1"}
+    with (
+        rail_fabric_or_skip(["ctl", "node0", "node1", "spare0"], leaves=1, spines=0) as net,
+        Cluster(tmp_path, script, spares=1, environment=environment, **net.controller_on("ctl")) as job,
+    ):
+        rail = net.rails[1]
+        rail.take_down(rail.uplink("ctl"))
+        for name, advertise in {"node0": "", "node1": rail.subnet, "spare0": "rail1"}.items():
+            job.add(name, slots=2, address=advertise, spare=name == "spare0", prefix=net.inside(name))
+        job.wait_for_spares(["hot"])
+        job.wait_for_step(5)
+        job.nodes["node1"].workers()[3].kill()
+        permit(tmp_path, 1000)
+        assert_matches_baseline(job, baseline)
+        for sent in map(net.sent_bytes, job.nodes):
+            assert sent["rail1"] > sent["mgmt0"] > sent["rail0"], sent
 
 
 def test_node_reachable_only_by_the_controller_is_replaced_and_rejoins(

@@ -10,6 +10,7 @@ from keepstep.config import interfaces, parsers
 from keepstep.config.addresses import node_addresses, own_address, parse_bind, training_address
 from keepstep.config.interfaces import GLOO_VARIABLE, NCCL_VARIABLE, InterfaceAddress
 from keepstep.errors import UsageError
+from keepstep.monitor.sources import rdma_ports
 
 MANAGEMENT = "10.0.0.7"
 MACHINE = [
@@ -25,8 +26,7 @@ MACHINE = [
 @pytest.fixture(autouse=True)
 def _machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(interfaces, "local_interfaces", lambda: MACHINE)
-    monkeypatch.setattr(interfaces, "NCCL_SYSTEM_FILE", str(tmp_path / "nccl.conf"))
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(rdma_ports, "NCCL_SYSTEM_FILE", tmp_path / "nccl.conf")
 
 
 def chosen(environ: dict[str, str], control_address: str = MANAGEMENT) -> str:
@@ -63,7 +63,7 @@ def test_environment_precedes_the_users_file_and_then_the_systems(tmp_path: Path
     (tmp_path / "nccl.conf").write_text(f"#{NCCL_VARIABLE}=eth\n\n{NCCL_VARIABLE}==ib1\n")
     assert chosen({}) == "10.1.1.7"
     (tmp_path / ".nccl.conf").write_text(f"{NCCL_VARIABLE}=ib10")
-    assert chosen({}) == "10.1.10.7"
+    assert chosen({"HOME": str(tmp_path)}) == "10.1.10.7"
     assert chosen({NCCL_VARIABLE: "eth"}) == MANAGEMENT
 
 

@@ -99,7 +99,7 @@ def test_a_window_reaches_the_state_machine_health_and_metrics(tmp_path: Path) -
     async def window() -> None:
         with Ledger(tmp_path / "ledger.sqlite") as ledger:
             options = options_of(tmp_path, net_monitor="yes")
-            job = _Job(options, RunDirectory(tmp_path), ledger, ("127.0.0.1", 1), "127.0.0.1", None)
+            job = _Job(options, RunDirectory(tmp_path), ledger, ("127.0.0.1", 1), ("127.0.0.1",) * 2, None)
             job.terminal.close()
             controller = job.controller
             controller._links["node1"] = Mock(connected=True, late=0)
