@@ -24,6 +24,7 @@ from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 
+ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
 _ARGUMENTS = "is called with arguments"
 
@@ -72,7 +73,7 @@ class ShardMirror:
         *,
         collectives: Callable[[], int],
         on_change: Callable[[Coverage], None],
-        timeout_s: float = 5.0,
+        timeout_s: float = ACK_TIMEOUT_S,
         cancelled: Callable[[], bool] = lambda: False,
         resumes_script: bool = False,
         during_backward: bool = True,
