@@ -14,6 +14,14 @@ The simulation has 128 hosts, 16 leaves and 8 spines, the monitor's own mesh, an
 The fabric has 8 hosts with clock errors of up to ±5 ms and ±30 ppm, 4 leaves, 2 spines, real probers, traced
 paths and windows of 1 s. A trial counts in `*_named` if the right component and symptom, without alternatives,
 is the only finding that is confirmed between the fault and the end of its repair. It needs root and nftables.
+
+The rail trials use 6 such hosts with a management network and two rails of 3 leaves and 1 spine each, traced
+paths, no topology file, and the default window of 3 s. The finding must also name the right network.
+
+- `rail_named`: one direction of a host's rail loses 2%. Its signal must be the one that drains that host.
+- `rail_leaf_named`: a leaf of one rail drops everything. No signal may drain a host.
+- `management_named`: one direction of a host's management link loses 2%. No signal may drain a host.
+- `rails_cpu_ratio`: the probers' CPU time per second with eight rails, divided by that with a single network.
 """
 
 from __future__ import annotations
@@ -21,13 +29,16 @@ from __future__ import annotations
 import math
 import os
 import random
+import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 if __name__ == "__main__":
@@ -36,10 +47,12 @@ if __name__ == "__main__":
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.voting import USUAL_SHARE, ranking
 from keepstep.core.network.findings import Component
+from keepstep.core.network.signals import UPLINK_LOSS, NetworkSignals
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.diagnosis.localiser import Localiser
+from keepstep.monitor.network.documents import finding_json
 from keepstep.monitor.network.paths.topology import read_topology
-from tests.support.fabric import Fabric, fabric
+from tests.support.fabric import Fabric, RailFabric, fabric, rail_fabric
 from tests.support.fabric_probers import probers
 from tests.support.network import NetworkUnavailableError
 from tests.support.simulated_flows import Fault, SimulatedFabric
@@ -54,7 +67,9 @@ WINDOW_S = 1.0
 FABRIC_LOSS = 0.02
 WARM_UP_WINDOWS = 8
 PATIENCE_WINDOWS = 10
+CPU_PHASE_S = 45.0
 
+Network = TypeVar("Network", Fabric, RailFabric)
 Named = tuple[str, str]  # a component's name and a symptom
 Trial = tuple[Collection[Component], Collection[Component]]  # the faulty and the blamed components
 
@@ -161,7 +176,7 @@ def bad_switch(network: Fabric, choose: random.Random) -> Named:
 
 
 def trial(
-    network: Fabric, step: Callable[[], set[Named]], expected: Named
+    network: Fabric | RailFabric, step: Callable[[], set[Named]], expected: Named
 ) -> tuple[int | None, bool, set[Named]]:
     """Return the windows until the fault was named, whether it cleared after a repair, and what else was named."""
     seen: set[Named] = set()
@@ -184,14 +199,44 @@ def describe(finding: dict[str, Any]) -> Named:
     return " or ".join(names), finding["symptom"]
 
 
+def random_skews(hosts: Collection[str], choose: random.Random) -> dict[str, Skew]:
+    return {
+        host: Skew(choose.randint(-5_000_000, 5_000_000), choose.uniform(-30_000, 30_000), time.time_ns())
+        for host in hosts
+    }
+
+
+def run_trials(
+    network: Network,
+    step: Callable[[], set[Named]],
+    faults: Mapping[str, Callable[[Network, random.Random], Named]],
+    choose: random.Random,
+    trials: int,
+    prefix: str,
+) -> dict[str, float]:
+    figures = {f"{prefix}_trials": float(trials)}
+    wrong = sum(len(step()) for _ in range(WARM_UP_WINDOWS))
+    uncleared = 0
+    for name, inject in faults.items():
+        named = []
+        for _ in range(trials):
+            expected = inject(network, choose)
+            windows, cleared, others = trial(network, step, expected)
+            wrong, uncleared = wrong + len(others), uncleared + (not cleared)
+            if windows and not others:
+                named.append(windows)
+            else:
+                print(f"{expected}: named after {windows} windows; also {sorted(others)}", file=sys.stderr)
+        figures[f"{name}_named"] = len(named)
+        if named:
+            figures[f"{name}_median_windows"] = median(named)
+    return figures | {f"{prefix}_wrong_findings": wrong, f"{prefix}_uncleared": uncleared}
+
+
 def on_fabric(trials: int) -> dict[str, float]:
     choose = random.Random(SEED)
-    figures = {"fabric_trials": float(trials)}
     with fabric(8, leaves=4, spines=2) as network, tempfile.TemporaryDirectory() as folder:
-        skews = {
-            host: Skew(choose.randint(-5_000_000, 5_000_000), choose.uniform(-30_000, 30_000), time.time_ns())
-            for host in network.hosts
-        }
+        skews = random_skews(network.hosts, choose)
         # The file names the switches. The spine that each flow takes is traced.
         topology = read_topology(network.write_topology(Path(folder) / "topology"))
         collector = Collector(topology, WINDOW_S, "h0")
@@ -201,25 +246,83 @@ def on_fabric(trials: int) -> dict[str, float]:
                 collector.ingest(running.exchange(collector.plans(network.hosts)))
                 return {describe(finding) for finding in collector.document("diagnosis")["findings"]}
 
-            wrong = sum(len(step()) for _ in range(WARM_UP_WINDOWS))
-            uncleared = 0
-            for inject in (lossy_link, congested_link, bad_switch):
-                named = []
-                for _ in range(trials):
-                    expected = inject(network, choose)
-                    windows, cleared, others = trial(network, step, expected)
-                    wrong, uncleared = wrong + len(others), uncleared + (not cleared)
-                    if windows and not others:
-                        named.append(windows)
-                    else:
-                        print(
-                            f"{expected}: named after {windows} windows; also {sorted(others)}",
-                            file=sys.stderr,
-                        )
-                figures[f"{inject.__name__}_named"] = len(named)
-                if named:
-                    figures[f"{inject.__name__}_median_windows"] = median(named)
-    return figures | {"fabric_wrong_findings": wrong, "fabric_uncleared": uncleared}
+            faults = {inject.__name__: inject for inject in (lossy_link, congested_link, bad_switch)}
+            return run_trials(network, step, faults, choose, trials, "fabric")
+
+
+def lossy_host_link(plane: Fabric, choose: random.Random) -> tuple[str, str]:
+    """Return the host and the name of its link."""
+    host = choose.choice(list(plane.hosts))
+    wire = choose.choice([plane.uplink(host), plane.downlink(host)])
+    plane.lose(wire, FABRIC_LOSS)
+    return host, f"{plane.name}: {wire.source} -> {wire.target}"
+
+
+def lossy_rail(network: RailFabric, choose: random.Random) -> Named:
+    host, link = lossy_host_link(choose.choice(network.rails), choose)
+    return link, f"loss, drains {host}"
+
+
+def failed_rail_leaf(network: RailFabric, choose: random.Random) -> Named:
+    rail = choose.choice(network.rails)
+    leaf = choose.choice(rail.leaves)
+    rail.lose(leaf, 1.0)
+    return f"{rail.name}: {leaf}", "loss"
+
+
+def lossy_management(network: RailFabric, choose: random.Random) -> Named:
+    return lossy_host_link(network.management, choose)[1], "loss"
+
+
+def rail_findings(network: RailFabric, collector: Collector) -> set[Named]:
+    """Describe the findings, with the true names of the traced switches and the hosts that they drain."""
+    owners = {wire.target_address: wire.target for plane in network.planes for wire in plane.wires}
+    found = set()
+    for finding in collector.summary().findings:
+        name, symptom = describe(finding_json(finding))
+        for signal in NetworkSignals().update([replace(finding, clearing=False)], network.hosts):
+            symptom += f", drains {signal.node}" if signal.kind == UPLINK_LOSS else ""
+        found.add((finding.qualify(re.sub(r"switch-(\S+)", lambda match: owners[match[1]], name)), symptom))
+    return found
+
+
+def on_rails(trials: int) -> dict[str, float]:
+    choose, collector = random.Random(SEED), Collector(reference="h0")
+    with (
+        rail_fabric(6, leaves=3) as network,
+        probers(network, skews=random_skews(network.hosts, choose)) as running,
+    ):
+
+        def step() -> set[Named]:
+            collector.ingest(running.exchange(collector.plans(network.hosts)))
+            return rail_findings(network, collector)
+
+        faults = {"rail": lossy_rail, "rail_leaf": failed_rail_leaf, "management": lossy_management}
+        return run_trials(network, step, faults, choose, trials, "rails")
+
+
+def cpu_share(network: Fabric | RailFabric) -> float:
+    """Return the median prober's share of a core, once the paths have been traced."""
+    collector, readings = Collector(), []
+    with probers(network) as running:
+        for _ in range(2):
+            end_s = time.monotonic() + CPU_PHASE_S
+            while time.monotonic() < end_s:
+                collector.ingest(running.exchange(collector.plans(network.hosts)))
+            readings.append((time.monotonic(), dict(running.reports)))
+    (began_s, before), (ended_s, after) = readings
+    return median(after[host].cpu_s - before[host].cpu_s for host in after) / (ended_s - began_s)
+
+
+def rails_cpu() -> dict[str, float]:
+    # Both run at the same time, because the machine's load changes the cost of a packet.
+    with fabric(4, spines=1) as single, rail_fabric(4, rails=8) as rails, ThreadPoolExecutor() as pool:
+        single_share, rails_share = pool.map(cpu_share, (single, rails))
+    return {
+        "one_network_cpu_share": single_share,
+        "eight_rails_cpu_share": rails_share,
+        "rails_cpu_ratio": rails_share / single_share,
+    }
 
 
 def main(options: Options) -> None:
@@ -227,6 +330,8 @@ def main(options: Options) -> None:
     figures = accuracy(2 if quick else 40) | false_alarms(1 if quick else 10) | speed(2 if quick else 10)
     try:
         figures |= on_fabric(1 if quick else 20)
+        if not quick:
+            figures |= on_rails(20) | rails_cpu()
     except NetworkUnavailableError as error:
         print(f"Skipped the trials on the fabric: {error}", file=sys.stderr)
     print(table(("figure", "value"), list(figures.items())))

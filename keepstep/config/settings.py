@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.config import parsers
+from keepstep.config.addresses import parse_bind
 from keepstep.config.parsers import MAX_RANKS, SOURCES
 from keepstep.config.settings_file import read_settings_file
 from keepstep.core.timeouts import DRAIN
@@ -486,10 +487,10 @@ SETTINGS = (
         name="bind",
         group=Group.CLUSTER,
         commands=JOB_COMMANDS,
-        parse=parsers.endpoint,
+        parse=parse_bind,
         metavar="HOST:PORT",
         unset="--rdzv-endpoint on several nodes, otherwise a free port on 127.0.0.1",
-        description="Address on which the controller listens.",
+        description="Address on which the controller listens. HOST may be an interface or a subnet.",
     ),
     Setting(
         name="controller-port",
@@ -506,8 +507,9 @@ SETTINGS = (
         commands=NODE_COMMANDS,
         parse=parsers.address,
         metavar="ADDR",
-        unset="the local address that routes to the controller",
-        description="Address at which other nodes reach this node.",
+        unset="from GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME, else the address that routes to the controller",
+        description="Address, interface or subnet at which other nodes reach this node, for gloo, mirrors and "
+        "state transfers.",
     ),
     Setting(
         name="peer-port",
@@ -718,8 +720,8 @@ SETTINGS = (
         parse=parsers.folder,
         metavar="FILE",
         unset="inferred from traced paths",
-        description="Switches and links for --net-monitor: Slurm's topology.conf or a Keepstep topology "
-        "file, of at most 2 MiB.",
+        description="Switches and links for --net-monitor: the output of ibnetdiscover, Slurm's "
+        "topology.conf or a Keepstep topology file, of at most 2 MiB.",
     ),
     Setting(
         name="net-window",
@@ -735,10 +737,20 @@ SETTINGS = (
         name="net-address",
         group=Group.MONITORING,
         commands=NODE_COMMANDS,
-        parse=parsers.address,
+        parse=parsers.addresses,
         metavar="ADDR",
-        unset="the advertised address",
-        description="This node's address on the network that --net-monitor probes.",
+        unset="the controller's network, and those of gloo and NCCL",
+        description="Networks that --net-monitor probes: a comma-separated list of this node's interfaces, "
+        "subnets or addresses.",
+    ),
+    Setting(
+        name="net-traffic-class",
+        group=Group.MONITORING,
+        commands=NODE_COMMANDS,
+        parse=parsers.integer(0, 255),
+        metavar="N",
+        unset="NCCL_IB_TC on RDMA ports, otherwise 0",
+        description="Traffic class of the probes on the job's networks: 4 times the DSCP, plus the ECN bits.",
     ),
     Setting(
         name="net-port",

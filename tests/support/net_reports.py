@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.messages import (
@@ -12,6 +12,7 @@ from keepstep.monitor.network.messages import (
     REPORT_LAG,
     Inbound,
     Outbound,
+    ProbedNetwork,
     ProbePlan,
     ProberEndpoint,
     Report,
@@ -57,10 +58,10 @@ class SimulatedFleet:
     def run(self, collector: Collector, windows: int = 1) -> None:
         for _ in range(windows):
             plans = collector.plans(self.hosts)
-            collector.ingest(self.exchange(plans), now=float(plans[self.hosts[0]].window))
+            collector.ingest(self.exchange(plans), now=float(plans[self.hosts[0]][0].window))
 
-    def exchange(self, plans: Mapping[str, ProbePlan]) -> dict[str, Report]:
-        return {host: self.answer(host, plan) for host, plan in plans.items()}
+    def exchange(self, plans: Mapping[str, Sequence[ProbePlan]]) -> dict[str, list[Report]]:
+        return {host: [self.answer(host, plan)] for host, (plan,) in plans.items()}
 
     def answer(self, host: str, plan: ProbePlan) -> Report:
         self._plans[host, plan.collector, plan.window] = plan
@@ -124,3 +125,28 @@ class SimulatedFleet:
             flow_p50_ns=about(2_000),
             flow_p90_ns=about(5_000),
         )
+
+
+class SimulatedRails:
+    """The same hosts on `eth0`, which the job does not use, and on the rails `ib0` and `ib1`."""
+
+    def __init__(self, size: int) -> None:
+        self.fleets = {interface: SimulatedFleet(size) for interface in ("eth0", "ib0", "ib1")}
+        self.hosts = list(self.fleets["eth0"].hosts)
+
+    def run(self, collector: Collector, windows: int = 1) -> None:
+        for _ in range(windows):
+            plans = collector.plans(self.hosts)
+            collector.ingest({host: self._answer(host, plans[host]) for host in plans}, now=1.0)
+
+    def _answer(self, host: str, plans: Sequence[ProbePlan]) -> list[Report]:
+        by_interface, reports = {plan.network or "eth0": plan for plan in plans}, []
+        for interface, fleet in self.fleets.items():
+            if host in fleet.hosts:
+                plan, is_rail = by_interface.get(interface), interface != "eth0"
+                report = (
+                    fleet.answer(host, plan) if plan else Report(endpoint=fleet.endpoints[host], collector=0)
+                )
+                network = ProbedNetwork(interface if is_rail else "", interface, interface, is_rail)
+                reports.append(replace(report, network=network))
+        return reports

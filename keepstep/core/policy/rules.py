@@ -339,6 +339,15 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         cooldown_s=3600.0,
         why="the loss cannot be attributed to one node, so no node is drained",
     ),
+    Rule(
+        name="network-unused",
+        source=network.SOURCE,
+        kind=network.UNUSED_LOSS,
+        severity="warn",
+        action=PolicyAction.ALERT,
+        cooldown_s=3600.0,
+        why="the job is not known to send data over this network, so no node is drained",
+    ),
     # The fallback for signals that no other rule matches.
     Rule(
         name="others", severity="warn", action=PolicyAction.ALERT, why="no specific rule matches this signal"

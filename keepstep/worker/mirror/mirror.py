@@ -24,6 +24,7 @@ from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 
+ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
 _ARGUMENTS = "is called with arguments"
 
@@ -39,6 +40,8 @@ class Coverage:
     memory_bytes: int = 0
     step_bytes: int = 0
     interval: int = 0
+    delay_percent: int = 0
+    bytes_per_s: int = 0
 
 
 class ShardMirror:
@@ -70,7 +73,7 @@ class ShardMirror:
         *,
         collectives: Callable[[], int],
         on_change: Callable[[Coverage], None],
-        timeout_s: float = 5.0,
+        timeout_s: float = ACK_TIMEOUT_S,
         cancelled: Callable[[], bool] = lambda: False,
         resumes_script: bool = False,
         during_backward: bool = True,
@@ -367,8 +370,7 @@ class ShardMirror:
                 self._hook(member._optimizer_step_pre_hooks, self._before_inner_step)
         elif owner is not None and not deferred:
             self._observe(shard, owner, contents, check=False)
-        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached.memory_bytes)
-        self._uplink.recycle()
+        flushed = self._uplink.end_step(self._estimate.memory_bytes + self._attached.memory_bytes)
         self._report(flushed=flushed)
 
     def _before_optimizer(self, optimizer: Optimizer) -> None:
@@ -471,6 +473,8 @@ class ShardMirror:
             cost.memory_bytes + self._attached.memory_bytes,
             cost.traffic_bytes + self._attached.traffic_bytes,
             cost.period,
+            uplink.delay.percent,
+            uplink.delay.bytes_per_s,
         )
         if uplink.node and coverage != self.coverage:
             self.coverage = coverage
