@@ -20,10 +20,16 @@ def handling_signals(
 ) -> Iterator[None]:
     """Call `handler` in the running loop for each of these signals."""
     loop = asyncio.get_running_loop()
-    ignored_until_s = 0.0
+    ignored_until_s, terminated = 0.0, False
+    # Slurm's SIGTERM may also arrive through the node's task and a container runtime. SIGKILL follows it.
+    in_batch_job = "SLURM_JOB_ID" in os.environ and os.environ.get("ENVIRONMENT") == "BATCH"
 
     def on_signal(number: signal.Signals) -> None:
-        nonlocal ignored_until_s
+        nonlocal ignored_until_s, terminated
+        if in_batch_job and number == signal.SIGTERM:
+            if terminated:
+                return
+            terminated = True
         if loop.time() >= ignored_until_s:
             handler(number)
             if LAUNCHER_VARIABLES in os.environ:

@@ -16,6 +16,7 @@ from tests.support.waiting import wait_until
 
 NODES = 6
 GPUS = 2  # per node; Slurm allocates them, but they are only files
+GPU_TYPE = "h100"
 START_LIMIT_S = 90.0
 COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "squeue", "scontrol", "sinfo", "scancel")
 
@@ -48,7 +49,7 @@ AccountingStorageType=accounting_storage/none
 JobAcctGatherType=jobacct_gather/none
 JobRequeue=1
 GresTypes=gpu
-NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 Gres=gpu:{gpus} State=UNKNOWN
+NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 Gres=gpu:{gpu_type}:{gpus} State=UNKNOWN
 PartitionName=train Nodes=n[1-{nodes}] Default=YES MaxTime=INFINITE State=UP PriorityTier=100
 PartitionName=scav Nodes=n[1-{nodes}] MaxTime=INFINITE State=UP PriorityTier=1
 """
@@ -122,12 +123,13 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
         last=first + NODES,
         nodes=NODES,
         gpus=GPUS,
+        gpu_type=GPU_TYPE,
         kill_wait_s=kill_wait_s,
     )
     (folder / "slurm.conf").write_text(f"{text}{extra}\n")
     for number in range(GPUS):
         (folder / f"gpu{number}").symlink_to(("/dev/null", "/dev/zero")[number])
-    (folder / "gres.conf").write_text(f"Name=gpu File={folder}/gpu[0-{GPUS - 1}]\n")
+    (folder / "gres.conf").write_text(f"Name=gpu Type={GPU_TYPE} File={folder}/gpu[0-{GPUS - 1}]\n")
     for name in ("state", "spool"):
         (folder / name).mkdir()
     key = folder / "munge.key"

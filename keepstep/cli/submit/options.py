@@ -17,6 +17,7 @@ import typer
 
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.config import parsers
+from keepstep.config.addresses import is_address
 from keepstep.config.explicit import explicit_settings
 from keepstep.config.settings import Flag, Group
 from keepstep.errors import UsageError
@@ -41,7 +42,7 @@ def _own(name: str, metavar: str, description: str, unset: str = "") -> Flag:
 _OWN_FLAGS = (
     _own("nodes", "N", "Number of nodes that run ranks.", "1"),
     _own("spare-nodes", "N", "Number of further nodes that hold only spares.", "0"),
-    _own("gpus-per-node", "N", "GPUs to request for each node.", "0"),
+    _own("gpus-per-node", "N", "GPUs to request for each node. Slurm also takes TYPE:N.", "0"),
     _own("nproc-per-node", "N", "Ranks per node.", "one per GPU, or 1"),
     _own("name", "NAME", "Job name.", "the script name and the time"),
     _own("dry-run", "", "Print what would be submitted, and submit nothing."),
@@ -50,7 +51,7 @@ _SYNONYMS = {"nnodes": "nodes", "job": "name"}
 # The scheduler decides these, or they differ between nodes.
 _NOT_PASSED = (
     *("rdzv_endpoint", "rdzv_id", "node_rank", "master_addr", "local_addr", "standalone", "spare_node"),
-    *("bind", "controller_port", "advertise", "net_address", "token_file"),
+    *("bind", "controller_port", "token_file"),
 )
 _RUN_FLAGS = tuple(flag for flag in FLAGS if "run" in flag.commands)
 _FILES = (
@@ -77,13 +78,20 @@ COMMAND: dict[str, Any] = {
 
 
 def resolve_submission(
-    ctx: typer.Context, script: str | None, args: Sequence[str] | None, *, shares_files: bool
+    ctx: typer.Context,
+    script: str | None,
+    args: Sequence[str] | None,
+    *,
+    shares_files: bool,
+    shares_programs: bool = True,
 ) -> Submission:
     """Validate the shared options and those for `keepstep run`.
 
     Args:
         shares_files: Whether the job sees this machine's files and environment. If so, the script, other
             files, KEEPSTEP_ variables and the settings file are checked too.
+        shares_programs: Whether such a job also has this machine's software. If not, the script is checked
+            only if it is a Python file with a relative path.
 
     Raises:
         UsageError: For the first problem.
@@ -96,6 +104,12 @@ def resolve_submission(
     for key in _NOT_PASSED:
         if key in given:
             raise UsageError(f"--{key.replace('_', '-')} cannot be used with keepstep submit, which sets it")
+    for key in ("advertise", "net_address"):
+        if any(is_address(part.strip(" []")) for part in given.get(key, "").split(",")):
+            raise UsageError(
+                f"--{key.replace('_', '-')} applies to every node: give an interface such as ib0 or a subnet "
+                f"such as 10.1.0.0/16, not the address {given[key]}"
+            )
     for synonym, key in _SYNONYMS.items():
         if synonym in given and given.setdefault(key, given[synonym]) != given.pop(synonym):
             raise UsageError(f"--{synonym} and --{key} are the same option: give only one")
@@ -112,7 +126,8 @@ def resolve_submission(
     given |= {"nnodes": str(nodes), "nproc_per_node": str(per_node)}
     if spare_nodes and "spares" not in configured:
         given.setdefault("spares", str(min(spare_nodes * per_node, parsers.MAX_RANKS)))
-    _check_run_flags(given, script, shares_files=shares_files)
+    has_script = shares_files and (shares_programs or (script.endswith(".py") and not os.path.isabs(script)))
+    _check_run_flags(given, script, shares_files=shares_files, has_script=has_script)
     return Submission(
         name=name or _generated_name(script),
         named=bool(name),
@@ -139,7 +154,7 @@ def _parse(given: Mapping[str, str], key: str, parse: parsers.Parse, default: ob
         raise UsageError(f"--{key.replace('_', '-')} {error}") from None
 
 
-def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool) -> None:
+def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool, has_script: bool) -> None:
     """Resolve the options as the job's controller will, so that a mistake does not wait in the queue."""
     from keepstep.config.options import resolve_run_options
     from keepstep.config.script_check import Launch, check_script, is_command
@@ -156,7 +171,7 @@ def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: boo
         directory=Path.cwd() if shares_files else Path("/nonexistent"),
         controller_only=True,
     )
-    if shares_files and not is_command(script, given):
+    if has_script and not is_command(script, given):
         check_script(script, launch)
 
 

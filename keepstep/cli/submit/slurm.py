@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,6 +22,7 @@ from keepstep.errors import UsageError
 if TYPE_CHECKING:
     from keepstep.platforms.api import Submission
     from keepstep.platforms.slurm.batch_script import BatchOptions
+    from keepstep.platforms.slurm.container import SlurmContainer
 
 # Only `keepstep run` implements these, and the job runs a controller and agents.
 _UNSUPPORTED = ("local-ranks-filter", "virtual-local-rank")
@@ -36,6 +39,12 @@ def slurm(
     time: Annotated[str | None, typer.Option("--time", metavar="LIMIT", help="Time limit of each allocation, such as 4h, 4:00:00 or 240 (minutes). [default: the partition's]")] = None,
     save_before: Annotated[str | None, typer.Option("--save-before", metavar="DURATION", help="Save a checkpoint and requeue this long before the time limit. [default: 5min, at most a quarter of --time]")] = None,
     no_requeue: Annotated[bool, typer.Option("--no-requeue", help="Never requeue the job, and save checkpoints only with --checkpoint-dir.")] = False,
+    gres: Annotated[str | None, typer.Option("--gres", metavar="LIST", help="Generic resources of each node, such as gpu:h100:8. Its GPUs count as --gpus-per-node.")] = None,
+    setup: Annotated[list[str] | None, typer.Option("--setup", metavar="COMMAND", help="Shell command that the batch script runs first, such as 'module load cuda'. Can be repeated.")] = None,
+    container_image: Annotated[str | None, typer.Option("--container-image", metavar="IMAGE", help="Run the job in this image, which has keepstep on its PATH.")] = None,
+    container_mounts: Annotated[list[str] | None, typer.Option("--container-mounts", metavar="LIST", help="Further mounts, such as /data:/data:ro,/scratch. The current, run and checkpoint directories are always mounted.")] = None,
+    container_runtime: Annotated[str | None, typer.Option("--container-runtime", metavar="NAME", help="pyxis or apptainer. [default: apptainer for a .sif file or a directory, otherwise pyxis]")] = None,
+    container_option: Annotated[list[str] | None, typer.Option("--container-option", metavar="OPTION", help="Another long option for pyxis's srun or for apptainer exec. Can be repeated.")] = None,
     sbatch: Annotated[list[str] | None, typer.Option("--sbatch", metavar="OPTION", help="Another long option for sbatch, such as --sbatch=--constraint=h100. Can be repeated.")] = None,
     in_allocation: Annotated[bool, typer.Option("--in-allocation", hidden=True)] = False,
 ) -> None:  # fmt: skip
@@ -45,11 +54,17 @@ def slurm(
     checkpoint and requeues itself.
     """
     from keepstep.platforms.slurm.batch_script import batch_options
+    from keepstep.platforms.slurm.container import parse_container
 
-    common = {"partition": partition, "account": account, "qos": qos}
+    common = {"partition": partition, "account": account, "qos": qos, "gres": gres}
     further = [*(f"--{name}={value}" for name, value in common.items() if value is not None), *(sbatch or ())]
     batch = batch_options(time=time, save_before=save_before, requeue=not no_requeue, sbatch=further)
-    submission = _resolve(ctx, script, args, requeue=batch.requeue)
+    container = parse_container(
+        container_image, container_runtime, container_mounts or (), container_option or ()
+    )
+    gpu_type, ctx.obj["gpus_per_node"] = _gpus(ctx.obj.get("gpus_per_node", "0"), batch.gres_gpus)
+    batch = replace(batch, gpu_type=gpu_type, setup=tuple(setup or ()), container=container)
+    submission = _resolve(ctx, script, args, batch)
     if in_allocation:
         from keepstep.launcher.slurm.supervisor import supervise
 
@@ -57,28 +72,47 @@ def slurm(
     _submit(submission, batch)
 
 
-def _resolve(ctx: typer.Context, script: str | None, args: list[str] | None, *, requeue: bool) -> Submission:
+def _gpus(requested: str, gres_gpus: int) -> tuple[str, str]:
+    """Return the type and the number of each node's GPUs, given the text of --gpus-per-node."""
+    if gres_gpus:
+        if requested not in ("0", str(gres_gpus)):
+            raise UsageError("--gres and --gpus-per-node both request GPUs: give only one")
+        return "", str(gres_gpus)
+    typed = re.fullmatch(r"([\w.+-]+):([0-9]+)", requested)
+    return (typed[1], typed[2]) if typed else ("", requested)
+
+
+def _resolve(
+    ctx: typer.Context, script: str | None, args: list[str] | None, batch: BatchOptions
+) -> Submission:
     for name in _UNSUPPORTED:
         if name.replace("-", "_") in ctx.obj:
             raise UsageError(f"--{name} cannot be used with keepstep submit slurm: use srun keepstep run")
-    given = {key: ctx.obj.get(key) for key in ("checkpoint_dir", "mode")}
+    given = {key: ctx.obj.get(key) for key in ("checkpoint_dir", "mode", "slurm_borrow")}
     settings = resolve(given, os.environ, Path.cwd(), ctx.obj.get("config"))
-    if not requeue or settings["checkpoint_dir"] is not None or settings["mode"] == "observe":
-        return resolve_submission(ctx, script, args, shares_files=True)
+    if batch.container and settings["slurm_borrow"]:
+        raise UsageError("--slurm-borrow cannot be used with --container-image: use --spare-nodes")
+    shares_programs = not (batch.container or batch.setup)
+    resolved = partial(
+        resolve_submission, ctx, script, args, shares_files=True, shares_programs=shares_programs
+    )
+    if not batch.requeue or settings["checkpoint_dir"] is not None or settings["mode"] == "observe":
+        return resolved()
     # The default directory is named after the job id. Until that is known, another one stands in for the checks.
     ctx.obj["checkpoint_dir"] = "checkpoints"
-    submission = resolve_submission(ctx, script, args, shares_files=True)
+    submission = resolved()
     return replace(submission, flags=tuple(one for one in submission.flags if one.name != "checkpoint-dir"))
 
 
 def _submit(submission: Submission, batch: BatchOptions) -> None:
     from keepstep.launcher.slurm.attempt import FOLDER
-    from keepstep.launcher.slurm.supervisor import run_directory
+    from keepstep.launcher.slurm.supervisor import container_of, run_directory
     from keepstep.platforms.slurm import jobs
     from keepstep.platforms.slurm.batch_script import batch_script, job_options
 
+    container_of(submission, batch, "ID")  # so that a bad mount does not wait in the queue
     options = job_options(submission, batch)
-    text = batch_script(options, os.getcwd(), _command(submission, batch))
+    text = batch_script(options, os.getcwd(), batch.setup, _command(submission, batch))
     if submission.dry_run:
         echo_document(text)
         return
@@ -111,12 +145,23 @@ def _command(submission: Submission, batch: BatchOptions) -> list[list[str]]:
         [sys.executable, "-m", "keepstep", "submit", "slurm", "--in-allocation", f"--name={submission.name}"],
         [
             f"--spare-nodes={submission.spare_nodes}",
-            f"--gpus-per-node={submission.gpus_per_node}",
+            batch.gpus_option(submission.gpus_per_node),
             *([] if batch.time_s is None else [f"--time={batch.time_s // 60}"]),
             f"--save-before={batch.save_before_s}",
             *([] if batch.requeue else ["--no-requeue"]),
         ],
         [f"--sbatch={option}" for option in batch.sbatch],
+        [f"--setup={line}" for line in batch.setup],
+        _container_flags(batch.container) if batch.container else [],
         [str(flag) for flag in submission.flags],
         ["--", submission.script, *submission.args],
+    ]
+
+
+def _container_flags(container: SlurmContainer) -> list[str]:
+    return [
+        f"--container-runtime={container.runtime}",
+        f"--container-image={container.image}",
+        *(f"--container-mounts={mount}" for mount in container.mounts),
+        *(f"--container-option={option}" for option in container.options),
     ]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory, write_private
+from keepstep.platforms.slurm.container import SlurmContainer
 
 FOLDER = "slurm"
 
@@ -24,6 +25,7 @@ class SlurmAttempt:
         checkpoint_dir: "" if the job saves no checkpoints.
         failover_s: The time within which a lost controller is replaced; 0 if it is not.
         save_s: The time limit of a save and the stop that follows it.
+        relays_node_state: Whether each node's task runs the `slurm` health source for its agent.
     """
 
     job: str
@@ -38,6 +40,8 @@ class SlurmAttempt:
     save_s: float
     agent_flags: list[str]
     labels: dict[str, str]
+    container: SlurmContainer | None = None
+    relays_node_state: bool = False
 
     @property
     def run(self) -> RunDirectory:
@@ -96,7 +100,9 @@ class SlurmAttempt:
 def load_attempt(file: Path) -> SlurmAttempt:
     """Read what `SlurmAttempt.save` wrote. Raises UsageError."""
     try:
-        return SlurmAttempt(**json.loads(file.read_text()))
+        fields = dict(json.loads(file.read_text()))
+        container = fields.pop("container", None)
+        return SlurmAttempt(**fields, container=container and SlurmContainer(**container))
     except (OSError, ValueError, TypeError) as error:
         raise UsageError(
             f"cannot read {file} ({getattr(error, 'strerror', error)}): all nodes must share the run directory"

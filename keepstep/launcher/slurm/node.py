@@ -8,18 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
+from keepstep.client.job import request
+from keepstep.core.events import SIGNAL_TEXT_FIELDS
 from keepstep.core.state.nodes import NODE_RANK_LABEL
-from keepstep.errors import UsageError
+from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.slurm.attempt import SlurmAttempt, load_attempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.requeue import LogLine, request_stop, requeue
+from keepstep.monitor.source import Place
+from keepstep.monitor.sources.slurm import SlurmSource
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
 
@@ -49,7 +55,9 @@ class _Task:
             return 0
         interval_s = REPLACEMENT_QUERY_INTERVAL_S if index is None else QUERY_INTERVAL_S * len(attempt.nodes)
         query_s = time.monotonic() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
-        agent = Daemon(self._agent_arguments())
+        agent = Daemon(self._agent_arguments(), attempt.container)
+        if attempt.relays_node_state:
+            threading.Thread(target=self._relay_node_state, name="keepstep-slurm", daemon=True).start()
         while not self._signals.terminated:
             if agent.exit_code == EXIT_USAGE:
                 return EXIT_USAGE
@@ -86,6 +94,16 @@ class _Task:
             *(["--spare-node"] if index is None or index >= attempt.training_nodes else []),
         ]
 
+    def _relay_node_state(self) -> None:
+        """Tell the controller when Slurm drains this node. An agent in a container has no scontrol."""
+        source = SlurmSource(Place(node=self._name))
+        while True:
+            time.sleep(source.interval_s)
+            with contextlib.suppress(KeepstepError, OSError, ValueError):  # the next poll repeats the state
+                for seen in source.poll(time.monotonic()):
+                    fields = {name: getattr(seen, name) for name in SIGNAL_TEXT_FIELDS}
+                    request(self._attempt.run.latest(), "/api/signals", fields)
+
     def _query(self) -> jobs.JobRecord | None:
         try:
             return jobs.describe(self._attempt.job)
@@ -117,8 +135,10 @@ class _Task:
                 self._log_line(str(error), "error")
 
     def _stop(self, agent: Daemon) -> int:
-        # After a signal from Slurm, a second one would make the agent kill ranks that are saving.
-        if not self._signals.terminated and self._index is None:
+        # With cgroups, Slurm signals only its tasks. Under pyxis the agent is one, and srun would kill it.
+        is_task = self._attempt.container is not None and self._attempt.container.runtime == "pyxis"
+        forwards = signal.SIGTERM in self._signals.received and not is_task
+        if forwards or (not self._signals.terminated and self._index is None):
             agent.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):  # Slurm kills what this task leaves behind
             agent.process.wait(self._attempt.save_s)

@@ -85,7 +85,8 @@ class Replacements:
             avoid=sorted({self._slurm_names[name] for name in avoided if name in self._slurm_names}),
             log_dir=str(self._attempt.folder),
         )
-        return jobs.submit(batch_script((), os.getcwd(), [[*node.COMMAND, str(self._attempt.file)]]), options)
+        command = [*node.COMMAND, str(self._attempt.file)]
+        return jobs.submit(batch_script((), os.getcwd(), self._options.setup, [command]), options)
 
 
 def members_of(status: Mapping[str, Any]) -> dict[str, JoinedNode]:

@@ -6,6 +6,7 @@ The outcome comes from the ledger, because srun's exit code reflects every node 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shlex
 import signal
@@ -36,6 +37,7 @@ from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions
+from keepstep.platforms.slurm.container import SlurmContainer, srun_command
 
 STATUS_INTERVAL_S = 2.0
 RANKS_PER_S = 256  # a large job's status is requested less often, because building it occupies the controller
@@ -61,6 +63,17 @@ def run_directory(submission: Submission, job: str) -> Path:
     """Return the run directory of a Slurm job, which all its attempts share."""
     chosen: Path | None = settings_of(submission)["log_dir"]
     return (chosen or DEFAULT_PARENT / f"{submission.name}-{job}").absolute()
+
+
+def container_of(submission: Submission, batch: BatchOptions, job: str) -> SlurmContainer | None:
+    """Return the job's container, with the directories and files that its settings name. Raises UsageError."""
+    if batch.container is None:
+        return None
+    settings = settings_of(submission)
+    folders = [Path.cwd(), run_directory(submission, job), settings["checkpoint_dir"]]
+    named = (settings["file"].path, *settings.values())
+    files = [path for path in named if isinstance(path, Path) and path.exists()]
+    return batch.container.sharing([*filter(None, folders), *files])
 
 
 def supervise(submission: Submission, batch: BatchOptions) -> int:
@@ -103,9 +116,11 @@ class _Supervisor:
             save_s=settings["checkpoint_timeout"] + options.stop_grace_s + STOP_MARGIN_S,
             agent_flags=[*submission.flags_for("agent"), f"--slots={slots}"],
             labels=dict(settings["labels"]),
+            container=container_of(submission, batch, job),
+            relays_node_state=bool(batch.container and {"auto", "slurm"} & {*settings["sources"]}),
         )
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
-        self._join_s = time.monotonic() + settings["join_timeout"]
+        self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
         self._stopped_for = ""  # a reason to requeue
         self._rejected = False  # the agents rejected their options, and would do so again
 
@@ -117,7 +132,7 @@ class _Supervisor:
             self._log_line("the job had finished before it was requeued", "info")
             return 0
         self._prepare()
-        controller, srun = Daemon(self._controller_arguments()), None
+        controller, srun = Daemon(self._controller_arguments(), attempt.container), None
         try:
             while controller.exit_code is None and attempt.run.address(dead=True) is None:
                 time.sleep(POLL_S)
@@ -147,6 +162,13 @@ class _Supervisor:
             attempt.save(self._options.trust.token or new_token())
         except OSError as error:
             raise UsageError(f"cannot write the run directory {attempt.run_dir}: {error.strerror}") from None
+        if attempt.container and attempt.checkpoint_dir:
+            try:
+                os.makedirs(attempt.checkpoint_dir, exist_ok=True)
+            except OSError as error:
+                raise UsageError(
+                    f"cannot create --checkpoint-dir {attempt.checkpoint_dir} on the host: {error.strerror}"
+                ) from None
         for name in (TOKEN_VARIABLE, FILE_VARIABLE):
             os.environ.pop(name, None)
 
@@ -166,11 +188,11 @@ class _Supervisor:
         ]
 
     def _start_nodes(self) -> subprocess.Popen[bytes]:
-        count, cpus = len(self._attempt.nodes), os.environ.get("SLURM_CPUS_PER_TASK")
+        self._join_s = time.monotonic() + self._join_timeout_s
         command = [
-            *("srun", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--export=ALL", "--cpu-bind=none"),
-            *(f"--nodes={count}", f"--ntasks={count}", *([f"--cpus-per-task={cpus}"] if cpus else [])),
-            *(*node.COMMAND, str(self._attempt.file)),
+            *srun_command(len(self._attempt.nodes), os.environ),
+            *node.COMMAND,
+            str(self._attempt.file),
         ]
         try:
             return subprocess.Popen(command, stdin=subprocess.DEVNULL)

@@ -14,6 +14,7 @@ from keepstep.escaping import has_controls
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import duration_s
 from keepstep.platforms.api import Submission
+from keepstep.platforms.slurm.container import SlurmContainer
 
 SAVE_BEFORE_S = 300
 MAX_SAVE_BEFORE_S = 65_535  # the limit of sbatch --signal
@@ -39,23 +40,38 @@ _WHOLE_JOB = (
 _PART_OF_NODE = ("cpus-per-task", "cpus-per-gpu", "oversubscribe")
 _MEMORY = ("mem", "mem-per-cpu", "mem-per-gpu")
 _OPTION = re.compile(r"--[a-z][a-z0-9_-]*(=.*)?")
+_GPU_GRES = re.compile(r"(?:gres[:/])?gpu(?::[\w.+-]+)??(?::([0-9]{1,9}))?")
 _TIME = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchOptions:
-    """What the user asks of Slurm, apart from the nodes and GPUs.
+    """What the user asks of Slurm, apart from the numbers of nodes and GPUs.
 
     Attributes:
         time_s: The time limit; None for the partition's default.
         save_before_s: How long before the time limit the job saves and stops.
         sbatch: Further long options, each as --NAME or --NAME=VALUE.
+        gpu_type: The type in --gpus-per-node, or "".
+        setup: Shell commands that each batch script runs first.
     """
 
     time_s: int | None = None
     save_before_s: int = SAVE_BEFORE_S
     requeue: bool = True
     sbatch: tuple[str, ...] = ()
+    gpu_type: str = ""
+    setup: tuple[str, ...] = ()
+    container: SlurmContainer | None = None
+
+    @property
+    def gres_gpus(self) -> int:
+        """The number of GPUs that --gres requests for each node."""
+        requests = map(_GPU_GRES.fullmatch, (self.value_of("gres") or "").split(","))
+        return sum(int(request[1] or 1) for request in requests if request)
+
+    def gpus_option(self, count: int) -> str:
+        return f"--gpus-per-node={self.gpu_type}:{count}" if self.gpu_type else f"--gpus-per-node={count}"
 
     def value_of(self, name: str) -> str | None:
         """Return the value of one of the further options: "" for a switch, and None if it is absent."""
@@ -118,14 +134,19 @@ def replacement_options(
     ]
 
 
-def batch_script(options: Sequence[str], directory: str, lines: Sequence[Sequence[str]]) -> str:
-    """Return a script that runs one command in `directory`. The command's words are grouped into `lines`."""
+def batch_script(
+    options: Sequence[str], directory: str, setup: Sequence[str], lines: Sequence[Sequence[str]]
+) -> str:
+    """Return a script that runs `setup` and then one command in `directory`, its words grouped into `lines`."""
+    enter = f"cd {_shell_word(directory)} || exit"
     command = " \\\n    ".join(" ".join(map(_shell_word, line)) for line in lines if line)
     return "\n".join(
         [
             "#!/bin/bash",
             *(f"#SBATCH {_directive(option)}" for option in options),
-            f"cd {_shell_word(directory)} || exit",
+            enter,
+            *(f"eval {_shell_word(line)} || exit" for line in setup),
+            *([enter] if setup else []),
             f"exec {command}\n",
         ]
     )
@@ -134,9 +155,10 @@ def batch_script(options: Sequence[str], directory: str, lines: Sequence[Sequenc
 def _node_options(submission: Submission, options: BatchOptions) -> list[str]:
     given = {_name(option) for option in options.sbatch}
     whole_node = given.isdisjoint(_PART_OF_NODE)
+    gpus = 0 if options.gres_gpus else submission.gpus_per_node
     return [
         "--ntasks-per-node=1",
-        *([f"--gpus-per-node={submission.gpus_per_node}"] if submission.gpus_per_node else []),
+        *([options.gpus_option(gpus)] if gpus else []),
         *(["--exclusive"] if whole_node and "exclusive" not in given else []),
         *(["--mem=0"] if whole_node and given.isdisjoint(_MEMORY) else []),
         *([] if options.time_s is None else [f"--time={format_time_limit(options.time_s)}"]),
@@ -158,6 +180,11 @@ def _check_option(option: str) -> None:
             f"--sbatch takes one long option on one line, such as --sbatch=--mem=64G, not {quoted(option)}"
         )
     name = _name(option)
+    if name.removeprefix("no-").startswith("container"):
+        raise UsageError(
+            f"--sbatch cannot set --{name}, because the batch script needs the host's Slurm commands: use "
+            "--container-image, --container-mounts and --container-option"
+        )
     for reserved in sorted(_RESERVED, key=len):
         if reserved.startswith(name):  # sbatch accepts abbreviations
             raise UsageError(f"--sbatch cannot set --{reserved}: {_RESERVED[reserved]}")

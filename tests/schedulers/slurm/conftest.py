@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,11 +10,13 @@ import pytest
 
 from tests.integration.jobs import DDP, FinishedJob, reference
 from tests.integration.slurm import NODES, Slurm, missing, slurm
+from tests.schedulers.slurm.images import PYXIS_VARIABLE
 from tests.support.needs import skip_or_fail
 
 CONFIG = """
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 TaskProlog={prolog}
+PlugStackConfig={plugins}
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=spot Nodes=n[1-{nodes}] MaxTime=1:00:00 State=UP PriorityTier=1 GraceTime=600
@@ -33,7 +36,11 @@ def lab(tmp_path: Path) -> Iterator[Slurm]:
     prolog = tmp_path / "prolog"
     prolog.write_text(PROLOG)
     prolog.chmod(0o755)
-    with slurm(tmp_path / "slurm", CONFIG.format(prolog=prolog, nodes=NODES), kill_wait_s=120) as cluster:
+    plugins, pyxis = tmp_path / "plugstack.conf", os.environ.get(PYXIS_VARIABLE)
+    plugins.write_text(f"required {pyxis} runtime_path={tmp_path}/pyxis\n" if pyxis else "")
+    with slurm(
+        tmp_path / "slurm", CONFIG.format(prolog=prolog, plugins=plugins, nodes=NODES), kill_wait_s=120
+    ) as cluster:
         yield cluster
 
 

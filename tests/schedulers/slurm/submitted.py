@@ -160,8 +160,8 @@ class Submitted:
         return all(self._permitted - 1 in reports.counted(rank) for rank in (0, 1))
 
 
-def processes_on(lab: Slurm, node: str) -> list[psutil.Process]:
-    """Return the processes of all jobs on one node of this cluster."""
+def processes_on(lab: Slurm, node: str, command: str = "") -> list[psutil.Process]:
+    """Return the processes of all jobs on one node of this cluster, or those of `keepstep COMMAND`."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
@@ -169,17 +169,16 @@ def processes_on(lab: Slurm, node: str) -> list[psutil.Process]:
             if (environ.get("SLURM_CONF"), environ.get("SLURMD_NODENAME")) == (
                 lab.environment["SLURM_CONF"],
                 node,
-            ):
+            ) and (not command or process.cmdline()[2:4] == ["keepstep", command]):
                 found.append(process)
     return found
 
 
 def kill_command(lab: Slurm, node: str, command: str) -> None:
     """Kill the process on a node that runs `keepstep COMMAND`."""
-    for process in processes_on(lab, node):
+    for process in processes_on(lab, node, command):
         with contextlib.suppress(psutil.NoSuchProcess):
-            if process.cmdline()[2:4] == ["keepstep", command]:
-                process.kill()
+            process.kill()
 
 
 def power_off(lab: Slurm, node: str) -> None:
