@@ -6,8 +6,9 @@
 # PyPI's PyTorch includes the CUDA libraries; the node's container runtime provides the driver.
 FROM python:3.11-slim
 
-# torch.compile needs a compiler at run time.
-RUN apt-get update && apt-get install --yes --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
+# torch.compile needs a compiler at run time. Without the verbs library and its providers, NCCL uses TCP.
+RUN apt-get update && apt-get install --yes --no-install-recommends g++ libibverbs1 ibverbs-providers \
+    && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/keepstep
 COPY pyproject.toml constraints.txt README.md LICENSE ./

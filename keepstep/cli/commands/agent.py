@@ -9,6 +9,7 @@ from typing import Any
 import typer
 
 from keepstep.cli.launch_options import LaunchCommand
+from keepstep.cli.output import warn
 
 COMMAND: dict[str, Any] = {"cls": LaunchCommand}
 
@@ -26,5 +27,7 @@ def agent(ctx: typer.Context) -> None:
 
         resolved = in_pod(resolved, ctx.obj["kubernetes_node"])
     from keepstep.launcher.node import join as serve
+    from keepstep.launcher.rdma_access import prepare_rdma
 
+    prepare_rdma(warn)
     raise typer.Exit(serve(resolved, endpoint, ()))

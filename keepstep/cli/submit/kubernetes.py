@@ -27,11 +27,17 @@ def kubernetes(
     image: Annotated[str, _option("--image", "IMAGE", "Container image with Keepstep and the script. Required.")] = "",
     namespace: Annotated[str, _option("--namespace", "NAME", "Namespace. [default: that of kubectl]")] = "",
     context: Annotated[str, _option("--context", "NAME", "Context in the kubeconfig. [default: the current one]")] = "",
-    cpu: Annotated[str, _option("--cpu", "CORES", "CPU request of each node pod, such as 8 or 500m.")] = "",
-    memory: Annotated[str, _option("--memory", "SIZE", "Memory request and limit of each node pod, such as 64GiB.")] = "",
+    cpu: Annotated[str, _option("--cpu", "CORES", "CPU request of each node pod, such as 8 or 500m. [default: 1 per rank]")] = "",
+    memory: Annotated[str, _option("--memory", "SIZE", "Memory request and limit of each node pod, such as 64GiB. [default: a request of 2GiB per rank]")] = "",
     priority_class: Annotated[str, _option("--priority-class", "NAME", "PriorityClass of the pods. They preempt pods of lower priority.")] = "",
     node_selector: Annotated[list[str] | None, _option("--node-selector", "KEY=VALUE", "Label that the machines must have. Repeatable.")] = None,
-    volume: Annotated[list[str] | None, _option("--volume", "CLAIM:PATH", "Mount an existing PersistentVolumeClaim in all pods. Repeatable.")] = None,
+    volume: Annotated[list[str] | None, _option("--volume", "CLAIM:PATH[:ro]", "Mount an existing PersistentVolumeClaim in all pods. Repeatable.")] = None,
+    resource: Annotated[list[str] | None, _option("--resource", "NAME=AMOUNT", "Further resource of each node pod, such as rdma/hca=1. Repeatable.")] = None,
+    toleration: Annotated[list[str] | None, _option("--toleration", "TAINT", "Taint that all pods tolerate, as KEY[=VALUE][:EFFECT]. Repeatable.")] = None,
+    pod_label: Annotated[list[str] | None, _option("--pod-label", "KEY=VALUE", "Label of all pods and other objects. Repeatable.")] = None,
+    pod_annotation: Annotated[list[str] | None, _option("--pod-annotation", "KEY=VALUE", "Annotation of the node pods, such as their Multus networks. Repeatable.")] = None,
+    pod_template: Annotated[str, _option("--pod-template", "FILE", "YAML or JSON with any other fields of the pods.")] = "",
+    queue: Annotated[str, _option("--queue", "NAME", "Kueue LocalQueue that admits the node pods.")] = "",
     env: Annotated[list[str] | None, _option("--env", "KEY=VALUE", "Environment variable for all pods. Repeatable.")] = None,
     env_from_secret: Annotated[list[str] | None, _option("--env-from-secret", "NAME", "Secret whose keys become environment variables. Repeatable.")] = None,
     image_pull_secret: Annotated[str, _option("--image-pull-secret", "NAME", "Secret with the registry's credentials.")] = "",
@@ -49,6 +55,7 @@ def kubernetes(
     from keepstep.platforms.kubernetes import options
     from keepstep.platforms.kubernetes.kubectl import Kubectl
     from keepstep.platforms.kubernetes.manifests import RUN_DIRECTORY, build_manifests
+    from keepstep.platforms.kubernetes.pod_template import read_pod_templates
     from keepstep.platforms.kubernetes.submit import submit
 
     job = options.checked_submission(resolve_submission(ctx, script, args, shares_files=False))
@@ -62,12 +69,18 @@ def kubernetes(
         priority_class=priority_class,
         node_selector=options.parse_node_selector(node_selector or ()),
         volumes=options.parse_volumes(volume or ()),
+        resources=options.parse_resources(resource or ()),
+        tolerations=tuple(map(options.parse_toleration, toleration or ())),
+        labels=options.parse_metadata("--pod-label", pod_label or ()),
+        annotations=options.parse_metadata("--pod-annotation", pod_annotation or ()),
+        queue=queue,
+        templates=read_pod_templates(pod_template) if pod_template else {},
         env=options.parse_env(env or ()),
         secrets=tuple(env_from_secret or ()),
         pull_secret=image_pull_secret,
         service_account=service_account,
         storage_class=storage_class,
-        user=_parse("--run-as-user", run_as_user, parsers.integer(1, 2**31 - 1)),
+        user=_parse("--run-as-user", run_as_user, parsers.integer(0, 2**31 - 1)),
         grace_period_s=math.ceil(_parse("--grace-period", grace_period, parsers.positive_duration)),
     )
     wait_s = _parse("--wait", wait, parsers.duration)
@@ -78,10 +91,14 @@ def kubernetes(
         echo_document(as_yaml(manifests))
         return
     kubectl = Kubectl(namespace, context)
-    startup = submit(job, manifests, kubectl, wait_s, warn)
+    startup = submit(job, manifests, kubectl, wait_s, warn, strict=bool(pod_template))
     prefix, name = shlex.join(kubectl.command), job.name
     if startup.failure:
         raise KeepstepError(f"job {name} has failed: see {prefix} logs job/{name}\n{startup.failure}")
+    if startup.queue:
+        warn(
+            f"the job stays in queue {startup.queue}; so far, {startup.obstacle}: see {prefix} get workloads"
+        )
     if startup.spare_obstacle:
         warn(f"warning: a spare node is missing, because its pod {startup.spare_obstacle}")
     echo(

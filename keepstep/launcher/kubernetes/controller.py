@@ -26,10 +26,13 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.platforms.kubernetes import node_pods
 from keepstep.platforms.kubernetes.api import ApiError, JobsApi
+from keepstep.platforms.kubernetes.manifests import SETUP, nodes_job
 
 POLL_S = 1.0
 RETRY_S = 10.0
 CLEANUP_ATTEMPTS = 6
+QUEUE_POLL_S = 5.0
+VOLUME_TIMEOUT_S = 600.0
 
 
 def run_controller_pod(
@@ -47,11 +50,15 @@ def run_controller_pod(
         raise UsageError(f"--kubernetes-pods {error}") from None
     name, run_dir = given["job"], RunDirectory(Path(given["log_dir"]))
     api = JobsApi(os.environ)
-    started, supervisor = run_dir.ledger.exists(), PodSupervisor(api, name, pods)
+    started, supervisor = os.path.exists(run_dir.ledger), PodSupervisor(api, name, pods)
     try:
+        if not started:
+            _wait_until_startable(api, name, run_dir, warn)
         options = resolve()
         end = _recorded_end(run_dir)  # an earlier pod may have been lost before it could exit
         if end is None or _was_preempted(end, options):
+            if end is not None:
+                _wait_until_startable(api, name, run_dir, warn)
             code = launch(options, (), supervisor)
             end = _recorded_end(run_dir) or ({"exit_code": 0} if code == 0 else None)
             if end is None:
@@ -59,7 +66,8 @@ def run_controller_pod(
             # The node pods of a deleted job may terminate before this pod is signalled.
             if _was_preempted(end, options) and not (supervisor.deleted or _is_deleted(api, name)):
                 warn("all nodes were told to stop: the next pods resume from the newest checkpoint")
-                return EXIT_FAILED
+                # A queue may preempt a job any number of times.
+                return EXIT_TEMPFAIL if node_pods.is_suspended(api, name) else EXIT_FAILED
     except UsageError as error:
         if started:  # the ranks may be training, and the previous pod may still hold the ledger's lock
             raise
@@ -69,6 +77,29 @@ def run_controller_pod(
     if not supervisor.deleted:
         _end_node_pods(api, name, succeeded, warn)
     return 0 if succeeded else EXIT_JOB_FAILED
+
+
+def _wait_until_startable(
+    api: JobsApi, name: str, run_dir: RunDirectory, warn: Callable[[str], None]
+) -> None:
+    """Wait for the queue to admit the node pods, and for the setup pod. Raises UsageError."""
+    # A container's first process ignores signals that have no handler.
+    previous = signal.signal(signal.SIGTERM, lambda *_: os._exit(EXIT_TEMPFAIL))
+    try:
+        if node_pods.is_suspended(api, name):
+            warn(f"waiting until the suspended Job {nodes_job(name)} is admitted")
+            while node_pods.is_suspended(api, name):  # the queue decides how long this takes
+                time.sleep(QUEUE_POLL_S)
+        volume, until_s = run_dir.path.parent, time.monotonic() + VOLUME_TIMEOUT_S
+        while volume.exists() and not any(os.access(path, os.W_OK) for path in (volume, run_dir.path)):
+            if time.monotonic() >= until_s:
+                raise UsageError(
+                    f"{volume} is not writable after {VOLUME_TIMEOUT_S:g} s: check the pod of {name}-{SETUP} if "
+                    "there is one, and that the --storage-class supports fsGroup"
+                )
+            time.sleep(POLL_S)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:

@@ -2,6 +2,9 @@
 
 The Job NAME runs the controller, and its result is the job's. The Indexed Job NAME-nodes runs one agent per
 machine. Those pods are interchangeable: the first to join get the ranks, and later ones hold spares.
+
+The controller's new volume needs `fsGroup` to become writable, which makes the kubelet change every file in all
+of a pod's volumes. So if the controller mounts the user's, the Job NAME-setup mounts the new one alone.
 """
 
 from __future__ import annotations
@@ -11,7 +14,18 @@ from typing import Any
 
 from keepstep.exit_codes import EXIT_JOB_FAILED, EXIT_TEMPFAIL
 from keepstep.platforms.api import Submission
-from keepstep.platforms.kubernetes.options import SHARED_MEMORY, STATE_DIRECTORY, PodOptions
+from keepstep.platforms.kubernetes.options import (
+    CONTROLLER,
+    GPU,
+    KUEUE_PREFIX,
+    NODE,
+    QUEUE_LABEL,
+    SHARED_MEMORY,
+    STATE_DIRECTORY,
+    PodOptions,
+    check_checkpoint_volume,
+)
+from keepstep.platforms.kubernetes.pod_template import merged, shared_with_controller
 
 Manifest = dict[str, Any]
 
@@ -20,9 +34,10 @@ DASHBOARD_PORT = 29401  # on loopback, for kubectl port-forward
 RUN_DIRECTORY = f"{STATE_DIRECTORY}/run"
 INSTANCE_LABEL = "app.kubernetes.io/instance"
 COMPONENT_LABEL = "app.kubernetes.io/component"
-CONTROLLER, NODE = "controller", "node"
+SETUP = "setup"
 TOKEN_KEY = "token"
-GPU = "nvidia.com/gpu"
+RANK_MEMORY_BYTES = 2 << 30  # the default request; a pod without requests is the first to be evicted
+PLATFORM_LABELS = ("kubernetes.io/arch", "kubernetes.io/os")
 LEDGER_SIZE = "10Gi"
 CONTROLLER_RETRIES = 20
 NODE_RETRIES = 100  # per index; evictions count too
@@ -43,14 +58,46 @@ def selector(name: str, component: str = "") -> dict[str, str]:
     return {**labels, COMPONENT_LABEL: component} if component else labels
 
 
+def queue_of(job: Manifest) -> str:
+    """Return the Kueue queue that manages a Job, or "". Kueue itself adds the label of a default queue."""
+    return str(job["metadata"].get("labels", {}).get(QUEUE_LABEL, ""))
+
+
 def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
-    """Return all objects, the controller's Job first. The Secret is still empty."""
+    """Return all objects, the controller's Job first and the nodes' last. The Secret is still empty.
+
+    Raises:
+        UsageError: If the checkpoints would not outlive the pods.
+    """
     name = job.name
 
     def manifest(version: str, kind: str, own_name: str = name, **fields: Any) -> Manifest:
-        metadata = _present(name=own_name, namespace=pods.namespace, labels=selector(name))
+        metadata = _present(name=own_name, namespace=pods.namespace, labels=_labels(job, pods))
         return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
 
+    def job_manifest(own_name: str, spec: Manifest) -> Manifest:
+        # Kueue reads its labels from the Job, and starts the Job once it is admitted.
+        result, labels = (
+            manifest("batch/v1", "Job", own_name, spec=spec),
+            spec["template"]["metadata"]["labels"],
+        )
+        result["metadata"]["labels"] |= {
+            key: labels.pop(key) for key in [*labels] if key.startswith(KUEUE_PREFIX)
+        }
+        if queue_of(result):
+            spec["suspend"] = True
+        return result
+
+    nodes = _nodes_job(job, pods)
+    check_checkpoint_volume(job, nodes["template"]["spec"])
+    controller = _controller_job(job, pods, nodes["template"]["spec"].get("nodeSelector", {}))
+    template, setup = controller["template"], []
+    ownership = {"fsGroup": pods.user, "fsGroupChangePolicy": "OnRootMismatch"}
+    security = ownership | template["spec"]["securityContext"]
+    if len(template["spec"]["volumes"]) > 1:
+        setup = [job_manifest(f"{name}-{SETUP}", _setup_job(job, template, security))]
+    else:
+        template["spec"]["securityContext"] = security
     rbac = "rbac.authorization.k8s.io"
     jobs = {"apiGroups": ["batch"], "resources": ["jobs"]}
     claim = _present(
@@ -70,7 +117,7 @@ def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
         "selector": {"matchLabels": selector(name, NODE)},
     }
     return [
-        manifest("batch/v1", "Job", spec=_controller_job(job, pods)),
+        job_manifest(name, controller),
         manifest("v1", "PersistentVolumeClaim", spec=claim),
         manifest("v1", "Secret", type="Opaque"),
         manifest("v1", "Service", spec=service),
@@ -90,11 +137,12 @@ def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
             subjects=[{"kind": "ServiceAccount", "name": name}],
         ),
         manifest("policy/v1", "PodDisruptionBudget", spec=budget),
-        manifest("batch/v1", "Job", nodes_job(name), spec=_nodes_job(job, pods)),
+        *setup,
+        job_manifest(nodes_job(name), nodes),
     ]
 
 
-def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
+def _controller_job(job: Submission, pods: PodOptions, node_selector: Mapping[str, str]) -> Manifest:
     arguments = [
         "--bind=$(POD_IP)",
         f"--job={job.name}",
@@ -113,14 +161,16 @@ def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
             "args": arguments,
             "env": _env(job, pods, ("POD_IP", "status.podIP"), defaults),
             "ports": [{"name": CONTROLLER, "containerPort": PORT}],
-            "resources": {"requests": {"cpu": "500m", "memory": "512Mi"}},
         },
         {STATE_DIRECTORY: {"name": "state", "persistentVolumeClaim": {"claimName": job.name}}},
     )
     pod["serviceAccountName"] = job.name
-    pod["securityContext"] |= {"fsGroup": pods.user, "fsGroupChangePolicy": "OnRootMismatch"}
-    away = [{"weight": 100, "podAffinityTerm": _machines_of_node_pods(job)}]
+    # It runs the same image, but should not share a machine with ranks.
+    pod |= _present(nodeSelector={key: node_selector[key] for key in PLATFORM_LABELS if key in node_selector})
+    away = [{"weight": 100, "podAffinityTerm": _machines_of(job, NODE)}]
     pod["affinity"] = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": away}}
+    template = {"metadata": {"labels": _labels(job, pods, CONTROLLER)}, "spec": pod}
+    template = merged(template, shared_with_controller(pods.templates.get(NODE, {})))
     return {
         "backoffLimit": CONTROLLER_RETRIES,
         # With a failure policy, the next pod starts only after this one has exited: the ledger has one writer.
@@ -131,8 +181,36 @@ def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
                 {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
             ]
         },
-        "template": {"metadata": {"labels": selector(job.name, CONTROLLER)}, "spec": pod},
+        "template": _customised(template, pods, CONTROLLER, {"cpu": "500m", "memory": "512Mi"}),
     }
+
+
+def _setup_job(job: Submission, controller: Manifest, security: Manifest) -> Manifest:
+    """Return the Job that makes the controller's volume writable, given the controller's pod template."""
+    pod, amounts = controller["spec"], {"cpu": "100m", "memory": "128Mi"}
+    [container] = pod["containers"]
+    # The volume is attached to one machine at a time.
+    beside = {"requiredDuringSchedulingIgnoredDuringExecution": [_machines_of(job, CONTROLLER)]}
+    spec = {
+        **{key: pod[key] for key in ("tolerations", "imagePullSecrets", "priorityClassName") if key in pod},
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": False,
+        "securityContext": security,
+        "affinity": {"podAffinity": beside},
+        "containers": [
+            {
+                "name": SETUP,
+                "image": container["image"],
+                "command": ["keepstep", "--version"],
+                "resources": {"requests": amounts, "limits": amounts},
+                "securityContext": container.get("securityContext", {}),
+                "volumeMounts": container["volumeMounts"][:1],
+            }
+        ],
+        "volumes": pod["volumes"][:1],
+    }
+    labels = controller["metadata"]["labels"] | selector(job.name, SETUP)
+    return {"template": {"metadata": {"labels": labels}, "spec": spec}}
 
 
 def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
@@ -151,7 +229,7 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
     }
     if pods.service_account:  # the `kubernetes` health source works if the account may read nodes
         defaults["NODE_NAME"] = "$(POD_NODE)"
-    limits = _present(memory=_quantity(pods.memory_bytes), **{GPU: job.gpus_per_node})
+    limits = _present(memory=_quantity(pods.memory_bytes), **{GPU: job.gpus_per_node}, **pods.resources)
     pod = _pod(
         job,
         pods,
@@ -171,7 +249,7 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
     pod["automountServiceAccountToken"] = bool(pods.service_account)
     pod["shareProcessNamespace"] = True  # the pause container then reaps the children of killed workers
     # Agents are named after their machines, and a spare beside its rank would fail with it.
-    apart = [_machines_of_node_pods(job)]
+    apart = [_machines_of(job, NODE)]
     pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}}
     pod["tolerations"] = [
         *pod.get("tolerations", ()),
@@ -180,6 +258,11 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
             for key in ("node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready")
         ),
     ]
+    if pods.resources and not pods.user:  # RDMA locks memory. A capability has no effect for other users.
+        pod["containers"][0]["securityContext"]["capabilities"]["add"] = ["IPC_LOCK"]
+    labels = {**pods.labels, **_present(**{QUEUE_LABEL: pods.queue}), **selector(job.name, NODE)}
+    template = {"metadata": _present(labels=labels, annotations=dict(pods.annotations)), "spec": pod}
+    requests = {"cpu": str(job.ranks_per_node), "memory": _quantity(job.ranks_per_node * RANK_MEMORY_BYTES)}
     count = job.nodes + job.spare_nodes
     return {
         "completionMode": "Indexed",
@@ -189,25 +272,47 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
         # A failure policy would delay the replacement until the old pod has exited. A draining pod could then
         # not migrate to it, and a pod on a dead machine would never be replaced.
         "podReplacementPolicy": "TerminatingOrFailed",
-        "template": {"metadata": {"labels": selector(job.name, NODE)}, "spec": pod},
+        "template": _customised(template, pods, NODE, requests),
     }
+
+
+def _customised(
+    template: Manifest, pods: PodOptions, component: str, requests: Mapping[str, str]
+) -> Manifest:
+    """Apply the user's pod template, and then the default `requests` for resources that have no amount."""
+    template = merged(template, pods.templates.get(component, {}))
+    pod = template["spec"]
+    resources = pod["containers"][0].setdefault("resources", {})
+    unlimited = {name: amount for name, amount in requests.items() if name not in resources.get("limits", {})}
+    resources["requests"] = unlimited | resources.get("requests", {})
+    if pod.get("hostNetwork"):  # the host's DNS does not know the controller's Service
+        pod.setdefault("dnsPolicy", "ClusterFirstWithHostNet")
+    return template
+
+
+def _labels(job: Submission, pods: PodOptions, component: str = "") -> dict[str, str]:
+    """Return the labels of anything but the node pods, which alone are queued."""
+    labels = {key: value for key, value in pods.labels.items() if not key.startswith(KUEUE_PREFIX)}
+    return labels | selector(job.name, component)
 
 
 def _pod(
     job: Submission, pods: PodOptions, component: str, container: Manifest, own: Mapping[str, Manifest]
 ) -> Manifest:
     """Return what both kinds of pod share. `own` has the pod's own volumes by mount path."""
-    claims = {  # one volume per claim, which may be mounted twice
-        claim: {"name": f"volume-{number}", "persistentVolumeClaim": {"claimName": claim}}
-        for number, claim in enumerate(dict.fromkeys(pods.volumes.values()))
-    }
-    mounts = {**own, **{path: claims[claim] for path, claim in pods.volumes.items()}}
+    mounts = [{"name": volume["name"], "mountPath": path} for path, volume in own.items()]
+    claims: dict[str, Manifest] = {}  # one volume per claim, which may be mounted twice
+    for path, (claim, read_only) in pods.volumes.items():
+        source = _present(claimName=claim, readOnly=(claim, False) not in pods.volumes.values())
+        volume = claims.setdefault(claim, {"name": f"volume-{len(claims)}", "persistentVolumeClaim": source})
+        mounts.append(_present(name=volume["name"], mountPath=path, readOnly=read_only))
+    gpu_taint = [{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}] if job.gpus_per_node else []
     container = _present(
         name=component,
         image=pods.image,
         **container,
         envFrom=[{"secretRef": {"name": secret}} for secret in pods.secrets],
-        volumeMounts=[{"name": volume["name"], "mountPath": path} for path, volume in mounts.items()],
+        volumeMounts=mounts,
         securityContext={"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
         terminationMessagePolicy="FallbackToLogsOnError",
     )
@@ -217,12 +322,12 @@ def _pod(
         priorityClassName=pods.priority_class,
         imagePullSecrets=[{"name": pods.pull_secret}] if pods.pull_secret else [],
         securityContext={
-            "runAsNonRoot": True,
+            "runAsNonRoot": pods.user != 0,
             "runAsUser": pods.user,
             "runAsGroup": pods.user,
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        tolerations=[{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}] if job.gpus_per_node else [],
+        tolerations=[*gpu_taint, *pods.tolerations],
         containers=[container],
         volumes=[*own.values(), *claims.values()],
     ) | {"enableServiceLinks": False}
@@ -241,10 +346,10 @@ def _env(
     ]
 
 
-def _machines_of_node_pods(job: Submission) -> Manifest:
+def _machines_of(job: Submission, component: str) -> Manifest:
     return {
         "topologyKey": "kubernetes.io/hostname",
-        "labelSelector": {"matchLabels": selector(job.name, NODE)},
+        "labelSelector": {"matchLabels": selector(job.name, component)},
     }
 
 

@@ -15,8 +15,8 @@ from typing import Any
 
 from keepstep.core.job.scheduling.migration import LEAVING_REASON
 from keepstep.core.state.nodes import AgentConnectionState
-from keepstep.platforms.kubernetes.api import JobsApi
-from keepstep.platforms.kubernetes.manifests import nodes_job
+from keepstep.platforms.kubernetes.api import ApiError, JobsApi
+from keepstep.platforms.kubernetes.manifests import nodes_job, queue_of
 
 EXIT_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # a pod stops being ready some time before the kubelet reports its result
@@ -51,8 +51,19 @@ def grow(api: JobsApi, name: str, count: int) -> bool:
     job = api.get(nodes_job(name))
     if job is None or job["spec"]["completions"] >= count:
         return False
+    if queue := queue_of(job):
+        raise ApiError(f"Kueue would stop a Job that grows in queue {queue}: submit with more --spare-nodes")
     api.patch_spec(nodes_job(name), {"completions": count, "parallelism": count})
     return True
+
+
+def is_suspended(api: JobsApi, name: str) -> bool:
+    """Return whether the node pods are known to be held back, as they are in a queue."""
+    try:
+        job = api.get(nodes_job(name))
+    except ApiError:
+        return False
+    return job is not None and bool(job["spec"].get("suspend"))
 
 
 def end_node_pods(api: JobsApi, name: str, *, succeeded: bool) -> None:
@@ -72,4 +83,5 @@ def end_node_pods(api: JobsApi, name: str, *, succeeded: bool) -> None:
         time.sleep(POLL_S)
     done = status.get("succeeded", 0) + len(status.get("uncountedTerminatedPods", {}).get("succeeded", ()))
     if done < job["spec"]["completions"]:
-        api.patch_spec(nodes_job(name), {"suspend": True} if succeeded else {"activeDeadlineSeconds": 1})
+        suspend = succeeded and not queue_of(job)  # Kueue would resume the Job, and keep its quota
+        api.patch_spec(nodes_job(name), {"suspend": True} if suspend else {"activeDeadlineSeconds": 1})

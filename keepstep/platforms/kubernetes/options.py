@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
+from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
@@ -13,6 +15,11 @@ from keepstep.platforms.api import Submission
 
 STATE_DIRECTORY = "/var/lib/keepstep"
 SHARED_MEMORY = "/dev/shm"
+CONTROLLER, NODE = "controller", "node"
+GPU = "nvidia.com/gpu"
+KUEUE_PREFIX = "kueue.x-k8s.io/"
+QUEUE_LABEL = f"{KUEUE_PREFIX}queue-name"
+OWN_LABELS = tuple(f"app.kubernetes.io/{name}" for name in ("name", "instance", "component"))
 MAX_NAME = 51  # a pod's host name is NAME-nodes-INDEX, in at most 63 characters
 _UNIQUE_SUFFIX = 21  # the time and random digits that end a generated name
 _NAME = re.compile(r"[a-z]([a-z0-9-]*[a-z0-9])?")
@@ -20,7 +27,12 @@ _OBJECT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _LABEL_KEY = re.compile(r"([a-z0-9.-]+/)?[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _CPU = re.compile(r"[0-9]+m|[0-9]+(\.[0-9]{1,3})?")
-_OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "POD_IP", "POD_NODE")
+_QUANTITY = re.compile(r"[0-9]+(\.[0-9]+)?([kMGT]|[KMGT]i)?")
+_TOLERATION = re.compile(
+    rf"(?P<key>{_LABEL_KEY.pattern})(=(?P<value>[\w.-]*))?(:(?P<effect>NoSchedule|PreferNoSchedule|NoExecute))?"
+)
+_TEMPORARY_VOLUMES = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}
+OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "POD_IP", "POD_NODE")
 _FIXED_FLAGS = {
     "log-dir": f"the run directory is on the controller's volume, in {STATE_DIRECTORY}",
     "takeover-timeout": "Kubernetes replaces the controller",
@@ -37,7 +49,10 @@ class PodOptions:
     Attributes:
         cpu: The request of each node pod, as a Kubernetes quantity.
         memory_bytes: The request and the limit of each node pod.
-        volumes: The names of existing claims, by mount path.
+        volumes: The name of an existing claim and whether it is read-only, by mount path.
+        resources: Further limits of each node pod, such as RDMA devices.
+        queue: The Kueue LocalQueue of the node pods.
+        templates: The user's pod templates, by component.
         secrets: The Secrets whose keys become environment variables.
         service_account: The account of the node pods, which otherwise have no API token.
         grace_period_s: The time between SIGTERM and SIGKILL.
@@ -49,7 +64,13 @@ class PodOptions:
     memory_bytes: int = 0
     priority_class: str = ""
     node_selector: Mapping[str, str] = field(default_factory=dict)
-    volumes: Mapping[str, str] = field(default_factory=dict)
+    volumes: Mapping[str, tuple[str, bool]] = field(default_factory=dict)
+    resources: Mapping[str, str] = field(default_factory=dict)
+    tolerations: tuple[dict[str, str], ...] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
+    annotations: Mapping[str, str] = field(default_factory=dict)
+    queue: str = ""
+    templates: Mapping[str, dict[str, Any]] = field(default_factory=dict)
     env: Mapping[str, str] = field(default_factory=dict)
     secrets: tuple[str, ...] = ()
     pull_secret: str = ""
@@ -71,11 +92,12 @@ class PodOptions:
             "--image-pull-secret": self.pull_secret,
             "--service-account": self.service_account,
             "--storage-class": self.storage_class,
+            "--queue": self.queue,
         }
         for flag, name in (
             *((flag, name) for flag, name in optional.items() if name),
             *(("--env-from-secret", name) for name in self.secrets),
-            *(("--volume", name) for name in self.volumes.values()),
+            *(("--volume", name) for name, _ in self.volumes.values()),
         ):
             if not _OBJECT_NAME.fullmatch(name):
                 raise UsageError(
@@ -86,7 +108,7 @@ class PodOptions:
 def parse_env(texts: Iterable[str]) -> dict[str, str]:
     """Parse the values of --env. Raises UsageError."""
     found = _pairs("--env", texts, _VARIABLE)
-    for name in _OWN_VARIABLES:
+    for name in OWN_VARIABLES:
         if name in found:
             raise UsageError(f"--env cannot set {name}, which keepstep submit controls")
     return found
@@ -95,6 +117,36 @@ def parse_env(texts: Iterable[str]) -> dict[str, str]:
 def parse_node_selector(texts: Iterable[str]) -> dict[str, str]:
     """Parse the values of --node-selector. Raises UsageError."""
     return _pairs("--node-selector", texts, _LABEL_KEY)
+
+
+def parse_metadata(flag: str, texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of --pod-label or --pod-annotation. Raises UsageError."""
+    found = _pairs(flag, texts, _LABEL_KEY)
+    for name in OWN_LABELS:
+        if name in found:
+            raise UsageError(f"{flag} cannot set {name}, which keepstep submit controls")
+    return found
+
+
+def parse_resources(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of --resource. Raises UsageError."""
+    found = _pairs("--resource", texts, _LABEL_KEY)
+    for name, amount in found.items():
+        if flag := {GPU: "--gpus-per-node", "cpu": "--cpu", "memory": "--memory"}.get(name):
+            raise UsageError(f"--resource cannot set {name}: use {flag}")
+        if not _QUANTITY.fullmatch(amount):
+            raise UsageError(f"--resource {name} needs an amount such as 1 or 5Gi, not {quoted(amount)}")
+    return found
+
+
+def parse_toleration(text: str) -> dict[str, str]:
+    """Parse a value of --toleration, which is a taint as `kubectl taint` takes it. Raises UsageError."""
+    if (found := _TOLERATION.fullmatch(text)) is None:
+        raise UsageError(
+            f"--toleration must be KEY[=VALUE][:EFFECT], such as pool=training:NoSchedule, not {quoted(text)}"
+        )
+    fields = {name: value for name, value in found.groupdict().items() if value is not None}
+    return {**fields, "operator": "Equal" if "value" in fields else "Exists"}
 
 
 def _pairs(flag: str, texts: Iterable[str], keys: re.Pattern[str]) -> dict[str, str]:
@@ -109,18 +161,18 @@ def _pairs(flag: str, texts: Iterable[str], keys: re.Pattern[str]) -> dict[str, 
     return found
 
 
-def parse_volumes(texts: Iterable[str]) -> dict[str, str]:
-    """Parse the values of --volume into claims by mount path. Raises UsageError."""
-    found: dict[str, str] = {}
+def parse_volumes(texts: Iterable[str]) -> dict[str, tuple[str, bool]]:
+    """Parse the values of --volume for `PodOptions.volumes`. Raises UsageError."""
+    found: dict[str, tuple[str, bool]] = {}
     for text in texts:
-        claim, _, path = text.partition(":")
+        claim, _, path = re.sub(":r[ow]$", "", text).partition(":")
         if not path.startswith("/") or ":" in path:
-            raise UsageError(f"--volume must be CLAIM:/PATH, such as datasets:/data, not {quoted(text)}")
+            raise UsageError(f"--volume must be CLAIM:/PATH[:ro], such as datasets:/data, not {quoted(text)}")
         _require_utf8(path, "--volume")
         path = str(PurePosixPath(path))
         if path in (*found, "/", STATE_DIRECTORY, SHARED_MEMORY):
             raise UsageError(f"--volume cannot mount {quoted(path)}, which is already in use")
-        found[path] = claim
+        found[path] = (claim, text.endswith(":ro"))
     return found
 
 
@@ -141,6 +193,30 @@ def checked_submission(job: Submission) -> Submission:
     for text in (job.script, *job.args, *map(str, job.flags)):
         _require_utf8(text, f"the argument {quoted(text)}")
     return job
+
+
+def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any]) -> None:
+    """Raise UsageError unless the job's checkpoints, if any, outlive a node pod with this spec."""
+    [container] = pod["containers"]
+    variables = {variable["name"]: variable.get("value") for variable in container["env"]}
+    if not (directory := job.value_of("checkpoint-dir") or variables.get("KEEPSTEP_CHECKPOINT_DIR")):
+        return
+    subject = f"--checkpoint-dir {directory}"
+    path = PurePosixPath(
+        posixpath.normpath(posixpath.join(str(container.get("workingDir", "")), str(directory)))
+    )
+    if not path.is_absolute():
+        raise UsageError(f"{subject} must be an absolute path on a --volume")
+    mounts = {PurePosixPath(mount["mountPath"]): mount for mount in container["volumeMounts"]}
+    mount = next((mounts[parent] for parent in (path, *path.parents) if parent in mounts), None)
+    volume = mount and next((volume for volume in pod["volumes"] if volume["name"] == mount["name"]), None)
+    if not mount or not volume or volume.keys() & _TEMPORARY_VOLUMES:
+        raise UsageError(
+            f"{subject} is on no persistent volume, so its checkpoints would be lost with the pods: add "
+            "--volume CLAIM:PATH, with a claim that all nodes can mount"
+        )
+    if any(isinstance(part, dict) and part.get("readOnly") for part in (mount, *volume.values())):
+        raise UsageError(f"{subject} is on the read-only volume at {mount['mountPath']}: use a writable one")
 
 
 def _require_utf8(text: str, what: str) -> None:

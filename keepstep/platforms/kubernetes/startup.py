@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.exit_codes import EXIT_JOB_FAILED
-from keepstep.platforms.kubernetes.manifests import COMPONENT_LABEL, CONTROLLER, NODE, Manifest
+from keepstep.platforms.kubernetes.manifests import COMPONENT_LABEL, SETUP, Manifest
+from keepstep.platforms.kubernetes.options import CONTROLLER, NODE
 
 _CREATING = ("ContainerCreating", "PodInitializing")
 _PERMANENT = ("InvalidImageName", "ErrImageNeverPull", "StartError", "ContainerCannotRun")
@@ -23,6 +24,7 @@ class Startup:
         obstacle: Why the job cannot start now. Empty if its pods only need more time.
         permanent: Whether waiting cannot remove the obstacle.
         spare_obstacle: Why a pod that the ranks do not need cannot start.
+        queue: The Kueue queue in which the job is left waiting.
     """
 
     started: bool = False
@@ -30,13 +32,16 @@ class Startup:
     obstacle: str = ""
     permanent: bool = False
     spare_obstacle: str = ""
+    queue: str = ""
 
 
-def judge_startup(pods: Sequence[Manifest], nodes: int, refusal: str = "") -> Startup:
+def judge_startup(
+    pods: Sequence[Manifest], nodes: int, refusal: str = "", *, has_setup: bool = False
+) -> Startup:
     """Judge a job that needs `nodes` node pods. `refusal` is the Job controller's reason for a missing pod."""
-    controllers, agents = (
+    controllers, setups, agents = (
         [pod for pod in pods if pod["metadata"]["labels"].get(COMPONENT_LABEL) == component]
-        for component in (CONTROLLER, NODE)
+        for component in (CONTROLLER, SETUP, NODE)
     )
     for pod in controllers:
         exited = _container_state(pod, "terminated")
@@ -44,9 +49,15 @@ def judge_startup(pods: Sequence[Manifest], nodes: int, refusal: str = "") -> St
             return Startup(started=True)
         if exited.get("exitCode") == EXIT_JOB_FAILED:
             return Startup(failure=(exited.get("message") or "").strip() or "the controller has exited")
-    needs = ((controllers, 1, "the controller's pod"), (agents, nodes, "{} of " + f"{nodes} node pods"))
+    needs = (
+        (controllers, 1, "the controller's pod"),
+        (setups, int(has_setup), "the setup pod"),
+        (agents, nodes, "{} of " + f"{nodes} node pods"),
+    )
     spare_obstacle = next(filter(None, map(_obstacle, agents)), "")
-    if all(sum(_phase(pod) == "Running" for pod in group) >= needed for group, needed, _ in needs):
+    if all(
+        sum(_phase(pod) in ("Running", "Succeeded") for pod in group) >= needed for group, needed, _ in needs
+    ):
         return Startup(started=True, spare_obstacle=spare_obstacle)
     for pod in pods:
         if _container_problem(pod).get("reason") in _PERMANENT:
@@ -88,7 +99,7 @@ def _container_problem(pod: Manifest) -> dict[str, Any]:
 def _container_state(pod: Manifest, kind: str) -> dict[str, Any]:
     """Return the state of Keepstep's container if it is of this kind. Webhooks may have added others."""
     statuses = pod.get("status", {}).get("containerStatuses", ())
-    own: Manifest = next((one for one in statuses if one["name"] in (CONTROLLER, NODE)), {})
+    own: Manifest = next((one for one in statuses if one["name"] in (CONTROLLER, SETUP, NODE)), {})
     return dict(own.get("state", {}).get(kind, {}))
 
 

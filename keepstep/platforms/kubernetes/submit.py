@@ -8,12 +8,13 @@ import secrets
 import shlex
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from keepstep.errors import KeepstepError
 from keepstep.ledger.rundir import new_token
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.kubernetes.kubectl import Kubectl, selector_flag
-from keepstep.platforms.kubernetes.manifests import TOKEN_KEY, Manifest, selector
+from keepstep.platforms.kubernetes.manifests import TOKEN_KEY, Manifest, nodes_job, queue_of, selector
 from keepstep.platforms.kubernetes.startup import Startup, judge_startup
 
 # Tells this submission's objects from those of a concurrent one with the same name.
@@ -29,8 +30,12 @@ def submit(
     kubectl: Kubectl,
     wait_s: float,
     note: Callable[[str], None],
+    *,
+    strict: bool = False,
 ) -> Startup:
     """Create the objects, and wait up to `wait_s` seconds for the job to start. `note` reports progress.
+
+    With `strict`, a field that the server does not know is an error. It would otherwise be dropped.
 
     Raises:
         SchedulerError: If the job was rejected or cannot start. Nothing is left in the cluster.
@@ -42,9 +47,13 @@ def submit(
         if one["kind"] == "Job":
             one["spec"]["template"]["metadata"]["labels"] |= own
     _check_accepted(job, objects, kubectl)
+    if strict:
+        kubectl.create(
+            [one for one in objects if one["kind"] == "Job"], "--dry-run=server", "--validate=strict"
+        )
     try:
-        _create(objects, kubectl)
-        return _wait(job, kubectl, own, wait_s, note) if wait_s else Startup()
+        jobs = _create(objects, kubectl, own)
+        return _wait(job, jobs, kubectl, own, wait_s, note) if wait_s else Startup()
     except BaseException as error:
         left = _remove(job, objects, kubectl, own)
         if isinstance(error, KeepstepError):
@@ -70,8 +79,8 @@ def _check_accepted(job: Submission, objects: Sequence[Manifest], kubectl: Kubec
         raise SchedulerError("you may create Jobs but not delete them: ask for that permission too") from None
 
 
-def _create(objects: Sequence[Manifest], kubectl: Kubectl) -> None:
-    """Create the controller's Job first, as the owner of the rest, and start it last."""
+def _create(objects: Sequence[Manifest], kubectl: Kubectl, own: dict[str, str]) -> dict[str, Manifest]:
+    """Create the controller's Job first, as the owner of the rest, and start it last. Return the Jobs by name."""
     controller, claim, *others = objects
     controller["spec"]["suspend"] = True
     by_job = _owner(controller, kubectl.create([controller]))
@@ -87,7 +96,10 @@ def _create(objects: Sequence[Manifest], kubectl: Kubectl) -> None:
     kubectl.create(supporting)
     kubectl.create([nodes])
     name = controller["metadata"]["name"]
-    kubectl.run("patch", f"jobs.batch/{name}", "--type=merge", '--patch={"spec":{"suspend":false}}')
+    jobs = {one["metadata"]["name"]: one for one in kubectl.items("jobs.batch", selector_flag(own))}
+    if not queue_of(jobs.get(name, controller)):
+        kubectl.run("patch", f"jobs.batch/{name}", "--type=merge", '--patch={"spec":{"suspend":false}}')
+    return jobs
 
 
 def _owner(manifest: Manifest, uid: str) -> list[dict[str, str]]:
@@ -96,10 +108,17 @@ def _owner(manifest: Manifest, uid: str) -> list[dict[str, str]]:
 
 
 def _wait(
-    job: Submission, kubectl: Kubectl, own: dict[str, str], wait_s: float, note: Callable[[str], None]
+    job: Submission,
+    jobs: dict[str, Manifest],
+    kubectl: Kubectl,
+    own: dict[str, str],
+    wait_s: float,
+    note: Callable[[str], None],
 ) -> Startup:
     note(f"waiting up to {wait_s:g} s for the pods of job {job.name}")
     until_s = time.monotonic() + wait_s
+    queue = next(filter(None, map(queue_of, jobs.values())), "")
+    has_setup = bool(jobs.keys() - {job.name, nodes_job(job.name)})
     while True:
         late = time.monotonic() >= until_s
         try:
@@ -109,10 +128,12 @@ def _wait(
                 note(f"cannot tell whether the job has started: {error}")
                 return Startup()
         else:
-            refusal = _refusal(kubectl, own) if len(pods) <= job.nodes else ""
-            startup = judge_startup(pods, job.nodes, refusal)
+            refusal = _refusal(kubectl, jobs) if len(pods) <= job.nodes + has_setup else ""
+            startup = judge_startup(pods, job.nodes, refusal, has_setup=has_setup)
             if startup.permanent:
                 raise SchedulerError(startup.obstacle)
+            if startup.obstacle and late and queue:
+                return replace(startup, queue=queue)
             if startup.obstacle and late:
                 raise SchedulerError(
                     f"after {wait_s:g} s, {startup.obstacle} (raise --wait, or leave it queued with --wait 0)"
@@ -122,12 +143,15 @@ def _wait(
         time.sleep(POLL_S)
 
 
-def _refusal(kubectl: Kubectl, own: dict[str, str]) -> str:
+def _refusal(kubectl: Kubectl, jobs: dict[str, Manifest]) -> str:
     """Return why the server refused to create a pod, for example because of a quota, or ""."""
     with contextlib.suppress(SchedulerError):
         if events := kubectl.items("events", "--field-selector=reason=FailedCreate,involvedObject.kind=Job"):
-            uids = {one["metadata"]["uid"] for one in kubectl.items("jobs.batch", selector_flag(own))}
+            uids = {one["metadata"]["uid"] for one in jobs.values()}
             messages = [one["message"] for one in events if one["involvedObject"].get("uid") in uids]
+            # Kueue may start the controller's Job just before its account is created.
+            early = tuple(f'serviceaccount "{name}" not found' for name in jobs)
+            messages = [message for message in messages if not message.endswith(early)]
             return str(messages[-1]).removeprefix("Error creating: ") if messages else ""
     return ""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -12,8 +13,9 @@ import pytest
 import yaml
 
 from tests.integration.nodes import permit
-from tests.schedulers.kubernetes.api import Object
+from tests.schedulers.kubernetes.api import Object, path_of
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
+from tests.schedulers.kubernetes.training import Training
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -62,9 +64,24 @@ def output(cluster: Cluster, component: str) -> str:
     return "".join(cluster.logs(pod) for pod in pods(cluster, component))
 
 
+def add_claim(cluster: Cluster, name: str) -> Path:
+    """Create a claim that every user can write to, and return its directory."""
+    claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
+    cluster.create("persistentvolumeclaims", {"metadata": {"name": name}, "spec": claim})
+    folder = cluster.claim_folder(name)
+    cluster.wait_for(folder.exists, "the volume")
+    folder.chmod(0o1777)
+    return folder
+
+
+def suspend_nodes(cluster: Cluster, suspend: bool) -> None:
+    """Do what Kueue does when it preempts or admits the job."""
+    cluster.kubectl("patch", "job", "train-nodes", "--patch", json.dumps({"spec": {"suspend": suspend}}))
+
+
 def grant(cluster: Cluster, user: str, *, without: tuple[str, str] = ("", "")) -> None:
     """Give a user the Role from the manual, without one verb on one resource."""
-    block = re.search(r"```yaml\n(.*?)```", MANUAL.read_text(), re.DOTALL)
+    block = re.search(r"```yaml\n(apiVersion: rbac.*?)```", MANUAL.read_text(), re.DOTALL)
     assert block is not None
     role = yaml.safe_load(block[1])
     role["metadata"]["name"] = user
@@ -174,10 +191,12 @@ def test_failing_script_fails_both_jobs_without_a_second_attempt(cluster: Cluste
     assert "ended with exit code 75" in output(cluster, "controller")
 
 
-def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(cluster: Cluster) -> None:
+@pytest.mark.parametrize("cause", ["deletion", "queue"])
+def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(
+    cluster: Cluster, cause: str
+) -> None:
     cluster.add_nodes(1)
-    claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
-    cluster.create("persistentvolumeclaims", {"metadata": {"name": "saves"}, "spec": claim})
+    add_claim(cluster, "saves")
     steps = 100
     permit(cluster.shared, 5)
     done = submit(
@@ -203,7 +222,10 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
         return 0 if status.returncode else json.loads(status.stdout)["step"] or 0
 
     cluster.wait_for(lambda: step() >= 4, "training")
-    cluster.kubectl("delete", "pod", "--wait=false", "-l", "app.kubernetes.io/component=node")
+    if cause == "queue":
+        suspend_nodes(cluster, True)
+    else:
+        cluster.kubectl("delete", "pod", "--wait=false", "-l", "app.kubernetes.io/component=node")
     cluster.wait_for(lambda: "saving a checkpoint first" in output(cluster, "controller"), "the stop")
     permits = itertools.count(6)
 
@@ -212,6 +234,10 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
         return "saved step" in output(cluster, "controller")
 
     cluster.wait_for(has_saved, "the last save")
+    if cause == "queue":
+        cluster.wait_for(lambda: "is admitted" in output(cluster, "controller"), "the next controller")
+        assert not cluster.get("jobs", "train")["status"].get("failed")
+        suspend_nodes(cluster, False)
     permit(cluster.shared, steps)
     assert result(cluster, "train") == "Complete", cluster.describe()
     assert len(pods(cluster, "controller")) == 2
@@ -225,3 +251,60 @@ def test_unreachable_cluster_is_one_error(cluster: Cluster) -> None:
     cluster.kubectl("config", "set-context", "down", "--cluster", "down", "--user", user)
     error = error_of(submit(cluster, "--context", "down", "train.py"))
     assert error.count("127.0.0.1:1") <= 2 and "refused" in error, error
+
+
+def test_job_on_a_tainted_rdma_pool_leaves_its_volumes_files_alone(cluster: Cluster) -> None:
+    cluster.add_nodes(1, labels={"kubernetes.io/arch": "amd64"})
+    [machine] = cluster.add_nodes(1, labels={"kubernetes.io/arch": "arm64"})
+    cluster.kubectl("taint", "node", machine, "pool=training:NoSchedule")
+    devices = {kind: {"rdma/hca": "1"} for kind in ("capacity", "allocatable")}
+    cluster.api.patch(path_of("nodes", "", machine, "status"), {"status": devices})
+    data, results = add_claim(cluster, "data"), add_claim(cluster, "results")
+    for folder in (data, results):
+        (folder / "private").touch(0o600)
+        os.chown(folder / "private", 2000, 2000)
+    grant(cluster, "alice")
+    template = cluster.shared / "pod.yaml"
+    template.write_text("spec: {hostNetwrok: true}")
+    error = error_of(submit(cluster, f"--pod-template={template}", "train.py", user="alice"))
+    assert "unknown field" in error and "hostNetwrok" in error and not objects(cluster)
+
+    template.write_text("spec: {securityContext: {supplementalGroups: [3000]}}")
+    path = script(cluster, "import os\nprint('seen', os.getgroups(), os.access('/data', os.W_OK))")
+    done = submit(
+        *(cluster, "--volume=data:/data:ro", "--volume=results:/results", f"--pod-template={template}"),
+        *("--resource=rdma/hca=1", "--toleration=pool=training:NoSchedule", "--pod-label=team=a"),
+        *("--node-selector=kubernetes.io/arch=arm64", "--pod-annotation=k8s.v1.cni.cncf.io/networks=a,b"),
+        *("--advertise=eth0", "--net-address=10.244.0.0/16", path),
+        user="alice",
+    )
+    assert done.returncode == 0, done.stderr
+    assert result(cluster, "train") == "Complete", cluster.describe()
+    assert "seen [3000] False" in output(cluster, "node")
+    for found in ((folder / "private").stat() for folder in (data, results)):
+        assert (found.st_uid, found.st_gid, found.st_mode & 0o7777) == (2000, 2000, 0o600)
+    assert [pod["spec"]["nodeName"] for pod in cluster.list("pods", "team=a")] == [machine] * 3
+    [node] = pods(cluster, "node")
+    assert node["status"]["qosClass"] == "Burstable"
+    assert node["spec"]["containers"][0]["resources"]["limits"] == {"rdma/hca": "1"}
+    assert node["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] == "a,b"
+
+
+def test_queued_job_leaves_its_size_and_suspension_to_the_queue(cluster: Cluster) -> None:
+    [machine] = cluster.add_nodes(1)
+    path = script(cluster, f"import os, time\nwhile not os.path.exists('{SHARED}/exit'): time.sleep(0.1)")
+    done = submit(cluster, "--queue=team", "--spare-nodes=1", path, wait="1s")
+    assert done.returncode == 0 and "stays in queue team" in done.stderr, done.stderr
+    cluster.wait_for(lambda: "is admitted" in output(cluster, "controller"), "the controller")
+    assert not pods(cluster, "node")
+    suspend_nodes(cluster, False)
+    cluster.wait_for(lambda: "worker 0 started" in output(cluster, "node"), "the worker")
+
+    Training(cluster).post("/api/drains", node=machine)
+    cluster.wait_for(lambda: "Kueue would stop a Job" in output(cluster, "controller"), "the warning")
+    (cluster.shared / "exit").touch()
+
+    # The spare's pod is still pending. Only a finished Job returns its quota.
+    assert (result(cluster, "train"), result(cluster, "train-nodes")) == ("Complete", "Failed")
+    spec = cluster.get("jobs", "train-nodes")["spec"]
+    assert (spec["parallelism"], spec["suspend"]) == (2, False)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.client.job import request
 from tests.integration.jobs import FinishedJob
 from tests.integration.slurm import GPU_TYPE, GPUS, NODES, Slurm
 from tests.schedulers.slurm.images import container_flags
@@ -27,7 +28,8 @@ while not os.path.exists("exit"):
 
 @pytest.fixture(params=["apptainer", "pyxis"])
 def container(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
-    return container_flags(request.param, tmp_path)
+    # Under pyxis, Slurm runs the cluster's TaskProlog inside the container.
+    return [*container_flags(request.param, tmp_path), f"--container-mounts={tmp_path}/prolog"]
 
 
 def test_replacement_for_a_drained_node_gets_the_container_setup_and_gpus(
@@ -43,7 +45,7 @@ def test_replacement_for_a_drained_node_gets_the_container_setup_and_gpus(
         *("--advertise=lo", "--net-address=127.0.0.0/8", "train.py"),
     )
     job.wait_for(lambda: len(job.status().get("nodes", ())) == 2, "both nodes")
-    lab.run("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=fan")
+    request(job.run, "/api/drains", {"node": "n2"})
     job.wait_for(lambda: len(job.status().get("nodes", ())) == 3, "a replacement")
     [node] = job.replacements().values()
     [agent] = processes_on(lab, node, "agent")
@@ -85,9 +87,13 @@ def test_job_in_containers_ends_like_its_baseline_after_failures_and_a_preemptio
     job.finish(baseline)
 
 
-def test_cancelled_job_in_containers_saves(container: list[str], lab: Slurm, tmp_path: Path) -> None:
+def test_job_in_containers_hears_of_a_drain_and_saves_when_cancelled(
+    container: list[str], lab: Slurm, tmp_path: Path
+) -> None:
     job = Submitted.training(lab, tmp_path / "job", *container, "--nodes=2")
     job.train(5)
+    lab.run("scontrol", "update", f"NodeName=n[2-{NODES}]", "State=DRAIN", "Reason=fan")
+    job.wait_for(lambda: "n2" in job.status().get("draining", ()), "the drain")
     lab.run("scancel", job.id)
     job.wait_for_save()
     assert job.wait_for_end() == "CANCELLED"

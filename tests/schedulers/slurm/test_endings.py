@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.job import request
-from tests.integration.slurm import GPUS, NODES, Slurm
-from tests.schedulers.slurm.submitted import WAIT_S, Submitted, mark_down, submit
+from tests.integration.slurm import GPU_TYPE, GPUS, NODES, Slurm
+from tests.schedulers.slurm.submitted import WAIT_S, Submitted, mark_down, processes_on, submit
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -50,7 +50,7 @@ def test_printed_script_runs_with_its_arguments_and_gpus(lab: Slurm, folder: Pat
         "--nodes",
         "2",
         "--gpus-per-node",
-        str(GPUS),
+        f"{GPU_TYPE}:{GPUS}",
         f"--sbatch=--comment={comment}",
     )
     printed = submit(lab, folder, *options, "--dry-run", "train.py", *arguments)
@@ -137,3 +137,11 @@ def test_rejected_job_gives_one_error_and_leaves_nothing(lab: Slurm, folder: Pat
         assert message in done.stderr
     assert not lab.run("squeue", "--noheader")
     assert [path.name for path in folder.iterdir()] == ["train.py"]
+
+
+def test_agent_gets_a_signal_that_slurm_sends_only_to_its_task(lab: Slurm, folder: Path) -> None:
+    job = Submitted.start(lab, folder, "train.py")
+    wait_for_ranks(job, 0, 1)
+    [agent] = processes_on(lab, "n1", "agent")
+    agent.parents()[0].terminate()  # as proctrack/cgroup does
+    job.wait_for(lambda: "SIGTERM: draining this node" in job.output(), "the agent's drain")

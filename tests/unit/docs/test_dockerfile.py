@@ -34,3 +34,7 @@ def test_user_is_that_of_the_manifests() -> None:
     manifests = "".join(path.read_text() for path in DEPLOY.glob("*.yaml"))
     [uid] = set(re.findall(r"runAsUser: (\d+)", manifests))
     assert uid != "0" and instructions("USER") == [f"{uid}:{uid}"]
+
+
+def test_installs_the_verbs_library_and_its_providers() -> None:
+    assert {"libibverbs1", "ibverbs-providers"} <= set(instructions("RUN")[0].split())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,8 @@ from keepstep.cli.main import run
 from keepstep.launcher.slurm.replacements import members_of
 from keepstep.platforms.api import Submission
 from keepstep.platforms.slurm import jobs
-from keepstep.platforms.slurm.batch_script import BatchOptions, replacement_options
+from keepstep.platforms.slurm.batch_script import BatchOptions, batch_script, replacement_options
+from keepstep.platforms.slurm.container import SlurmContainer
 
 
 @pytest.fixture(autouse=True)
@@ -72,6 +74,15 @@ def test_time_limit_takes_slurms_formats_and_units(
         (["--log-dir", "train.py/run"], "not a writable directory"),
         (["--no-requeue", "--checkpoint-every", "5min"], "--checkpoint-dir is missing"),
         (["--virtual-local-rank"], "use srun keepstep run"),
+        (["--gres=gpu:4", "--gpus-per-node=8"], "give only one"),
+        (["--sbatch=--container-image=a"], "use --container-image"),
+        (["--container-mounts=/data"], "--container-image is missing"),
+        (["--container-image=missing.sif"], "does not exist"),
+        (["--container-image=a", "--container-runtime=docker"], "pyxis or apptainer"),
+        (["--container-image=a", "--container-mounts=/data:ro"], "takes SOURCE"),
+        (["--container-image=a", "--container-mounts=/big:/c", "--checkpoint-dir=/c/x"], "use /big/x"),
+        (["--container-image=a", "--checkpoint-dir=/a,b"], "cannot mount /a,b"),
+        (["--container-image=a", "--slurm-borrow=low"], "use --spare-nodes"),
         (["--in-allocation"], "submit the script with sbatch"),
     ],
 )
@@ -148,3 +159,43 @@ def test_drained_nodes_and_quarantined_slots_are_not_usable() -> None:
     nodes = [{"node": name, "state": "connected", "slots": 2, "ranks": []} for name in "abc"]
     members = members_of({"nodes": nodes, "draining": {"a": "fan"}, "kept_out": [{"node": "b", "slot": 1}]})
     assert [member.usable_slots for member in members.values()] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("option", "ranks"),
+    [("--gpus-per-node=h100:8", 8), ("--sbatch=--gres=gpu:h100:8", 8), ("--gres=nic:4,gpu:2,gpu:1g.5gb", 3),
+     ("--gres=gpu:3090:4", 4), ("--gres=gpu", 1), ("--gres=gpumem:40", 1)],
+)  # fmt: skip
+def test_each_requested_gpu_gets_a_rank(capsys: pytest.CaptureFixture[str], option: str, ranks: int) -> None:
+    assert [line for line in directives(capsys, option) if "gpu" in line] == [
+        option.removeprefix("--sbatch=")
+    ]
+    run(["submit", "slurm", "--dry-run", option, "train.py"])
+    assert f"--nproc-per-node={ranks} " in capsys.readouterr().out
+
+
+def test_failed_setup_line_ends_the_script() -> None:
+    script = batch_script((), ".", ["echo 'first' # note", "(exit 7)"], [["/bin/echo", "job"]])
+    done = subprocess.run(["/bin/bash", "-c", script], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (7, "first\n")
+
+
+def test_container_gets_the_jobs_directories_writable_and_through_links(folder: Path) -> None:
+    (folder / "runs").symlink_to("/big/runs")
+    container = SlurmContainer(runtime="pyxis", image="a", mounts=["/sets:/sets:ro"])
+    found = container.sharing([folder, Path("logs"), Path("runs/1"), Path("/sets/saves")]).mounts
+    assert {*found} == {
+        "/sets:/sets:ro",
+        *(f"{path}:{path}" for path in (folder, "/big/runs/1", "/sets/saves")),
+    }
+
+
+def test_pyxis_runs_a_step_on_this_node_with_the_jobs_variables() -> None:
+    container = SlurmContainer(runtime="pyxis", image="a#b:1", mounts=["/a:/a", "/b:/b:ro"])
+    command = container.command("/a", {"SLURMD_NODENAME": "n2", "SLURM_NNODES": "4"})
+    assert {"--overlap", "--nodelist=n2", "--container-image=a#b:1", "--container-mounts=/a:/a,/b:/b:ro"} <= {
+        *command
+    }
+    assert (
+        command[0] == "srun" and "-uLOCAL_RANK" in command and command[-2:] == ["SLURM_NNODES=4", "keepstep"]
+    )

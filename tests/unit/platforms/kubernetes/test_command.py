@@ -90,10 +90,24 @@ def test_generated_name_fits_a_host_name(capsys: pytest.CaptureFixture[str]) -> 
         (("--namespace", "a\nb"), "--namespace needs a name"),
         (("--cpu", "many"), "--cpu must be a number of cores"),
         (("--memory", "64"), "--memory"),
-        (("--run-as-user", "0"), "--run-as-user"),
+        (("--run-as-user", "-1"), "--run-as-user"),
         (("--grace-period", "0"), "--grace-period must be above 0"),
         (("--volume", "data"), "--volume must be CLAIM:/PATH"),
         (("--volume", "data:/dev/shm/"), "already in use"),
+        (("--checkpoint-dir", "/ckpt"), "on no persistent volume"),
+        (("--checkpoint-dir", "/dev/shm/ckpt"), "on no persistent volume"),
+        (("--env", "KEEPSTEP_CHECKPOINT_DIR=/ckpt"), "on no persistent volume"),
+        (("--volume", "a:/data", "--checkpoint-dir", "/data/../data2"), "on no persistent volume"),
+        (("--volume", "a:/data", "--checkpoint-dir", "ckpt"), "must be an absolute path"),
+        (
+            ("--volume", "a:/a", "--volume", "b:/a/b:ro", "--checkpoint-dir", "/a/b/c"),
+            "read-only volume at /a/b",
+        ),
+        (("--resource", "nvidia.com/gpu=8"), "use --gpus-per-node"),
+        (("--resource", "rdma/hca=all"), "needs an amount"),
+        (("--toleration", "pool:Never"), "--toleration must be"),
+        (("--pod-label", "app.kubernetes.io/name=x"), "--pod-label cannot set"),
+        (("--advertise", "10.0.0.1"), "give an interface"),
         (("--env", "A"), "--env must be KEY=VALUE"),
         (("--env", "A=1", "--env", "A=2"), "--env sets A twice"),
         (("--env", "A=\udcff"), "not valid UTF-8"),
@@ -121,3 +135,79 @@ def test_agents_on_machines_with_long_names_get_distinct_names(tmp_path: Path) -
     node, _ = resolve_agent_options({"join": "localhost"}, environ=environ, directory=tmp_path)
     assert in_pod(node, "gpu-7.internal").name == "gpu-7.internal"
     assert in_pod(node, "a" * 80 + "1").name != in_pod(node, "a" * 80 + "2").name
+
+
+def test_only_root_gets_the_capability_to_lock_memory(capsys: pytest.CaptureFixture[str]) -> None:
+    for user, added in (("0", ["IPC_LOCK"]), ("7", None)):
+        node = pod(printed(capsys, "--resource=rdma/hca=1", "--run-as-user", user, "t.py")["nodes"])
+        assert node["containers"][0]["securityContext"]["capabilities"].get("add") == added
+        assert node["securityContext"]["runAsNonRoot"] == (added is None)
+
+
+def test_only_the_nodes_job_is_queued(capsys: pytest.CaptureFixture[str]) -> None:
+    found = printed(capsys, "--pod-label=kueue.x-k8s.io/queue-name=a", "--volume=a:/a", "t.py")
+    assert found["nodes"]["metadata"]["labels"].pop("kueue.x-k8s.io/queue-name") == "a"
+    assert found["nodes"]["spec"].pop("suspend")
+    assert "kueue" not in str(found) and "suspend" not in str(found)
+
+
+TEMPLATES = """
+kind: Pod
+metadata: {name: example, labels: {since: 2026-01-02}}
+spec:
+  hostNetwork: true
+  shareProcessNamespace: null
+  tolerations: [{key: pool, operator: Exists}]
+  volumes: [{name: home, nfs: {server: nfs, path: /}}, {name: disk, hostPath: {path: /raid}}]
+  containers:
+  - workingDir: /home
+    env: [{name: USER, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
+    resources: {limits: {memory: 1Gi}}
+    volumeMounts: [{name: home, mountPath: /home}, {name: disk, mountPath: /dev/shm}]
+---
+spec: {nodeSelector: {pool: cpu}, containers: [{name: controller}]}
+"""
+
+
+def test_templates_are_merged_into_their_pods(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    (tmp_path / "pod.yaml").write_text(TEMPLATES)
+    found = printed(capsys, f"--pod-template={tmp_path}/pod.yaml", "--checkpoint-dir=saves", "t.py")
+    node, controller = pod(found["nodes"]), pod(found["controller"])
+    [agent] = node["containers"]
+    assert found["nodes"]["spec"]["template"]["metadata"]["labels"]["since"] == "2026-01-02"
+    assert node["dnsPolicy"] == "ClusterFirstWithHostNet" and len(node["tolerations"]) == 3
+    assert not node.keys() & {"shareProcessNamespace", "nodeSelector"}
+    assert agent["resources"] == {"limits": {"memory": "1Gi"}, "requests": {"cpu": "1"}}
+    assert [[*item] for item in agent["env"] if item["name"] == "USER"] == [["name", "valueFrom"]]
+    assert [mount["name"] for mount in agent["volumeMounts"]] == ["state", "disk", "home"]
+    assert [volume["name"] for volume in controller["volumes"]] == ["state", "home"]
+    assert controller["nodeSelector"] == {"pool": "cpu"} and len(controller["tolerations"]) == 1
+    assert "hostNetwork" not in controller and "fsGroup" not in controller["securityContext"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("# nothing", "is empty"),
+        ("spec: {", "not valid YAML"),
+        ("spec: {}\nspec: {}", "line 2: not valid YAML: spec is set twice"),
+        ("spec: {}\n---\nspec: {}", "two templates"),
+        ("spec: &a {again: *a}", "nesting is deeper"),
+        ("kind: Job", "expected a Pod"),
+        ("tolerations: []", "not 'tolerations'"),
+        ("spec:", "spec must be a mapping"),
+        ("spec: {volumes: [data]}", "must be a list of mappings"),
+        ("spec: {containers: [{name: main}]}", "named node or controller"),
+        ("spec: {containers: [{command: [sh]}]}", "cannot set spec.containers.command"),
+        ("spec: {containers: [{env: [{name: POD_IP}]}]}", "cannot set spec.containers.env.POD_IP"),
+        ("spec: {containers: [{volumeMounts: [{name: a}]}]}", "needs a mountPath"),
+        ("spec: {containers: [{resources: {limits: {nvidia.com/gpu: 8}}}]}", "use --gpus-per-node"),
+    ],
+)
+def test_bad_template_is_one_error(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, text: str, message: str
+) -> None:
+    (tmp_path / "pod.yaml").write_text(text)
+    assert run([*SUBMIT, f"--pod-template={tmp_path}/pod.yaml", "t.py"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
