@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.output import echo, echo_document
+from keepstep.cli.output import echo, echo_document, warn
 from keepstep.cli.submit.options import Script, ScriptArgs, resolve_submission
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
@@ -47,6 +47,7 @@ def slurm(
     container_option: Annotated[list[str] | None, typer.Option("--container-option", metavar="OPTION", help="Another long option for pyxis's srun or for apptainer exec. Can be repeated.")] = None,
     sbatch: Annotated[list[str] | None, typer.Option("--sbatch", metavar="OPTION", help="Another long option for sbatch, such as --sbatch=--constraint=h100. Can be repeated.")] = None,
     in_allocation: Annotated[bool, typer.Option("--in-allocation", hidden=True)] = False,
+    in_container: Annotated[bool, typer.Option("--in-container", hidden=True)] = False,
 ) -> None:  # fmt: skip
     """Write a batch script and submit it to Slurm.
 
@@ -56,6 +57,10 @@ def slurm(
     from keepstep.platforms.slurm.batch_script import batch_options
     from keepstep.platforms.slurm.container import parse_container
 
+    if in_container:
+        from keepstep.launcher.slurm.node import run_in_container
+
+        raise typer.Exit(run_in_container([script or "", *(args or ())], warn))
     common = {"partition": partition, "account": account, "qos": qos, "gres": gres}
     further = [*(f"--{name}={value}" for name, value in common.items() if value is not None), *(sbatch or ())]
     batch = batch_options(time=time, save_before=save_before, requeue=not no_requeue, sbatch=further)

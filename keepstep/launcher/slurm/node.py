@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from keepstep.client.job import request
@@ -30,6 +31,7 @@ from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
 
 COMMAND = (sys.executable, "-m", "keepstep.launcher.slurm.node")
+IN_CONTAINER = ("submit", "slurm", "--in-container", "--")  # calls run_in_container
 QUERY_INTERVAL_S = 5.0  # for the whole allocation, whose nodes take turns
 REPLACEMENT_QUERY_INTERVAL_S = 30.0
 _MAX_NAME = 64
@@ -55,7 +57,9 @@ class _Task:
             return 0
         interval_s = REPLACEMENT_QUERY_INTERVAL_S if index is None else QUERY_INTERVAL_S * len(attempt.nodes)
         query_s = time.monotonic() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
-        agent = Daemon(self._agent_arguments(), attempt.container)
+        agent = Daemon(
+            [*(IN_CONTAINER if attempt.container else ()), *self._agent_arguments()], attempt.container
+        )
         if attempt.relays_node_state:
             threading.Thread(target=self._relay_node_state, name="keepstep-slurm", daemon=True).start()
         while not self._signals.terminated:
@@ -135,14 +139,29 @@ class _Task:
                 self._log_line(str(error), "error")
 
     def _stop(self, agent: Daemon) -> int:
-        # With cgroups, Slurm signals only its tasks. Under pyxis the agent is one, and srun would kill it.
-        is_task = self._attempt.container is not None and self._attempt.container.runtime == "pyxis"
-        forwards = signal.SIGTERM in self._signals.received and not is_task
-        if forwards or (not self._signals.terminated and self._index is None):
-            agent.process.terminate()
+        container, is_obsolete = self._attempt.container, self._index is None and not self._signals.terminated
+        if container and container.runtime == "pyxis":  # a step of its own, which Slurm signals
+            if is_obsolete:
+                return 0
+        elif is_obsolete or signal.SIGTERM in self._signals.received:
+            agent.process.terminate()  # with cgroups, Slurm signals only its tasks
         with contextlib.suppress(subprocess.TimeoutExpired):  # Slurm kills what this task leaves behind
             agent.process.wait(self._attempt.save_s)
         return 0
+
+
+def run_in_container(arguments: Sequence[str], warn: Callable[[str], None]) -> int:
+    """Run the agent and restart it after a crash, which would otherwise end the container and its workers."""
+    signals, agent, forwarded = Signals(), Daemon(arguments, None), False
+    while agent.exit_code is None or (agent.can_restart and not signals.terminated):
+        if agent.can_restart and not signals.terminated:
+            warn(f"warning: the agent on {os.environ.get('SLURMD_NODENAME')} crashed: restarting it")
+            agent.restart()
+        if signal.SIGTERM in signals.received and not forwarded:
+            forwarded = True
+            agent.process.terminate()
+        time.sleep(POLL_S)
+    return EXIT_USAGE if agent.exit_code == EXIT_USAGE else 0
 
 
 def main(file: Path) -> int:

@@ -20,6 +20,7 @@ from keepstep.client.job import get_json
 from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
 from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.config.settings import resolve
+from keepstep.core.job.scheduling.migration import LEAVING_REASON
 from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
 from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.errors import KeepstepError, UsageError
@@ -122,6 +123,7 @@ class _Supervisor:
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
         self._stopped_for = ""  # a reason to requeue
+        self._leaving: set[str] = set()
         self._rejected = False  # the agents rejected their options, and would do so again
 
     def run(self) -> int:
@@ -236,6 +238,12 @@ class _Supervisor:
     def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
         if self._signals.terminated or self._stopped_for:
             return True
+        # Replacement nodes are other jobs, so their ranks do not hear of a preemption.
+        leaving = {name for name, reason in status["draining"].items() if reason.startswith(LEAVING_REASON)}
+        if leaving - self._leaving and self._is_preempted():
+            self._stopped_for = "the job is preempted"
+            return True
+        self._leaving = leaving
         if srun.poll() is not None and all(
             one["state"] == AgentConnectionState.LOST for one in status["nodes"]
         ):

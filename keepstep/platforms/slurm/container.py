@@ -24,6 +24,13 @@ _LAYOUT_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
 )
 
+# srun answers SIGTERM by killing its task, which may be saving. Without cgroups, Slurm signals all descendants of
+# a task, so this shell runs srun as an orphan and only waits for its exit code. srun still ends with its step.
+_DETACHED = """trap : TERM INT HUP USR1 USR2
+{ code=$(setsid --fork sh -c '"$@" >&3; echo $?' sh "$@"); } 3>&1
+exit "${code:-1}"
+"""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlurmContainer:
@@ -69,6 +76,7 @@ class SlurmContainer:
                 *(*self.options, self.image, "keepstep"),
             ]
         return [
+            *("sh", "-c", _DETACHED, "sh"),
             *(*srun_command(1, environ), "--overlap", f"--nodelist={environ['SLURMD_NODENAME']}"),
             *(f"--container-image={self.image}", f"--container-mounts={mounts}"),
             *(f"--container-workdir={directory}", *self.options, "/usr/bin/env"),

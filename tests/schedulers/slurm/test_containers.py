@@ -76,6 +76,7 @@ def test_job_in_containers_ends_like_its_baseline_after_failures_and_a_preemptio
         kill_command(lab, "n1", command)
         job.train(5)
     job.wait_for(lambda: job.output().count("crashed: restarting it") == 2 and job.status(), "both restarts")
+    job.wait_for(lambda: "adopted workers 0" in job.output(), "the agent to find its worker")
     job.train(5)
 
     lab.run("sbatch", f"--nodes={NODES - 1}", "--exclusive", "--output=/dev/null", "--wrap", "true")

@@ -196,6 +196,4 @@ def test_pyxis_runs_a_step_on_this_node_with_the_jobs_variables() -> None:
     assert {"--overlap", "--nodelist=n2", "--container-image=a#b:1", "--container-mounts=/a:/a,/b:/b:ro"} <= {
         *command
     }
-    assert (
-        command[0] == "srun" and "-uLOCAL_RANK" in command and command[-2:] == ["SLURM_NNODES=4", "keepstep"]
-    )
+    assert "srun" in command and "-uLOCAL_RANK" in command and command[-2:] == ["SLURM_NNODES=4", "keepstep"]
