@@ -27,10 +27,10 @@ MAX_VALUES = 100_000  # after expanding aliases
 _CONTAINER = "spec.containers"
 # The field that identifies a list's items. Other lists are concatenated.
 _ITEM_KEYS = {"volumeMounts": "mountPath", **dict.fromkeys(("env", "volumes", "imagePullSecrets"), "name")}
-# The fields that Keepstep reads. The API server checks the others.
+# The fields that Keepstep reads, or that an empty value must not remove. The API server checks the others.
 _MAPPINGS = (
     *("metadata", "metadata.labels", "metadata.annotations", "spec", "spec.nodeSelector"),
-    "spec.securityContext",
+    *("spec.securityContext", "spec.affinity", f"{_CONTAINER}.securityContext"),
     *(f"{_CONTAINER}.resources{part}" for part in ("", ".requests", ".limits")),
 )
 _LISTS = (
