@@ -144,4 +144,4 @@ def test_agent_gets_a_signal_that_slurm_sends_only_to_its_task(lab: Slurm, folde
     wait_for_ranks(job, 0, 1)
     [agent] = processes_on(lab, "n1", "agent")
     agent.parents()[0].terminate()  # as proctrack/cgroup does
-    job.wait_for(lambda: "SIGTERM: draining this node" in job.output(), "the agent's drain")
+    job.wait_for(lambda: "n1 has left the job after SIGTERM" in job.output(), "the agent's exit")
