@@ -133,7 +133,9 @@ def remove_stale() -> list[Path]:
     candidates = [*_find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}"), *_find(SOCKETS, f"{PREFIX}*/{OWNER}")]
     for owner in candidates:
         folder = owner.parent
-        if is_owned_by_user(folder) and not _owner_is_alive(owner) and not users_of(_segment_dir_of(folder)):
+        if not is_owned_by_user(folder) or _owner_is_alive(owner) or users_of(_segment_dir_of(folder)):
+            continue
+        if not _owner_is_alive(owner):  # an agent may have adopted it during the search for its users
             remove(folder)
             removed.append(folder)
     return removed

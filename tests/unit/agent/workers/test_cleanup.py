@@ -132,3 +132,10 @@ def test_two_nodes_on_one_machine_keep_separate_directories(tmp_dirs: Path) -> N
     assert second.exists()
     cleanup.remove(second)
     assert list(tmp_dirs.iterdir()) == []
+
+
+def test_directory_that_is_adopted_during_the_scan_stays(tmp_dirs: Path, monkeypatch) -> None:
+    segments = cleanup.make_segment_dir("job-1", "node0")
+    rewrite_owner(segments, pid=dead_pid())
+    monkeypatch.setattr(cleanup, "users_of", lambda folder: cleanup.own(folder) or [])
+    assert cleanup.remove_stale() == [] and segments.exists()
