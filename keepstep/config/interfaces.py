@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import psutil
 
-from keepstep.monitor.sources.rdma_ports import nccl_settings
+from keepstep.inputs.nccl import nccl_settings
 
 GLOO_VARIABLE, NCCL_VARIABLE = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"
 

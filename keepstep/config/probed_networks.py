@@ -15,8 +15,9 @@ from keepstep.config.interfaces import (
     select_interfaces,
 )
 from keepstep.errors import UsageError
+from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.network.messages import MAX_NETWORKS, ProbedNetwork
-from keepstep.monitor.sources.rdma_ports import nccl_selects, nccl_settings, port_of_interface
+from keepstep.monitor.sources.rdma_ports import nccl_selects, port_of_interface
 
 DEVICES = Path("/dev")
 

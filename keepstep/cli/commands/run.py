@@ -63,7 +63,9 @@ def run(
         _start(resolver(given, environ=os.environ), given)
     from keepstep.config.srun.options import options_in_step
 
-    with options_in_step(resolver, given, os.environ, Path.cwd(), warn, (script or "", *(args or ()))) as resolved:
+    with options_in_step(
+        resolver, given, os.environ, Path.cwd(), warn, (script or "", *(args or ()))
+    ) as resolved:
         if resolved is not None:
             _start(resolved, given)
 

@@ -16,9 +16,10 @@ from typing import Any
 from keepstep.core.detection import ports
 from keepstep.core.devices import slot_of
 from keepstep.core.events import OTHERS, SignalSeen
+from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place, Rises, judged, one_line
-from keepstep.monitor.sources.rdma_ports import RdmaPort, nccl_settings, read_attribute, unused_ports
+from keepstep.monitor.sources.rdma_ports import RdmaPort, read_attribute, unused_ports
 
 PORTS = Path("/sys/class/infiniband")
 ACTIVE = 4

@@ -13,7 +13,6 @@ from pathlib import Path
 from keepstep.core.events import OTHERS, UNKNOWN
 
 INTERFACES = Path("/sys/class/net")
-NCCL_SYSTEM_FILE = Path("/etc/nccl.conf")
 _MAX_FILE_CHARS = 1 << 16
 INFINIBAND = "InfiniBand"
 _PCI_DEVICE = re.compile(r"[0-9a-f]+:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
@@ -74,16 +73,6 @@ def port_of_interface(interface: str, root: Path = INTERFACES) -> str:
     for port in (root / interface).glob(f"device/infiniband/*/ports/{port_number(root / interface)}"):
         return f"{port.parent.parent.name}/{port.name} {port_guid(port)}".strip()
     return interface
-
-
-def nccl_settings(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return NCCL's variables. The environment overrides the user's file, which overrides the system's."""
-    settings = {name: value for name, value in environ.items() if name.startswith("NCCL_")}
-    user_file = Path(environ.get("NCCL_CONF_FILE") or f"{environ.get('HOME', '')}/.nccl.conf")
-    for path in (user_file, NCCL_SYSTEM_FILE):
-        for name, value in re.findall(r"^(NCCL_\w+)=(.*)", read_attribute(path), re.MULTILINE):
-            settings.setdefault(name, value)
-    return settings
 
 
 def nccl_selects(port: str, settings: Mapping[str, str]) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -10,10 +9,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep.inputs.nccl import nccl_file_settings
+
 CUDA_BACKEND = "cpu:gloo,cuda:nccl"
 
 # With any other value, NCCL's watchdog aborts communicators or exits a surviving rank on its own.
-_MAX_CONF_CHARS = 1 << 20
 _REQUIRED_SETTINGS = frozenset(
     {
         "TORCH_NCCL_ASYNC_ERROR_HANDLING",
@@ -80,18 +80,9 @@ def other_gpu_warning(tensors: Mapping[str, torch.Tensor]) -> str | None:
     return None
 
 
-def _names_in_nccl_files() -> set[str]:
-    """Return the NCCL_* settings of the files that NCCL reads."""
-    lines: list[str] = []
-    for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
-        with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
-            lines += file.read(_MAX_CONF_CHARS).splitlines()
-    return {line.partition("=")[0] for line in lines if line.startswith("NCCL_") and "=" in line}
-
-
 def apply_nccl_settings(settings: Mapping[str, str]) -> list[str]:
     """Export `settings`, and return a notice for each inherited value that had to be overridden."""
-    notices, configured = [], _names_in_nccl_files()
+    notices, configured = [], nccl_file_settings(os.environ)
     for name, value in settings.items():
         if name in configured:  # a variable would override it
             continue

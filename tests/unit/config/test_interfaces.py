@@ -10,7 +10,6 @@ from keepstep.config import interfaces, parsers
 from keepstep.config.addresses import node_addresses, own_address, parse_bind, training_address
 from keepstep.config.interfaces import GLOO_VARIABLE, NCCL_VARIABLE, InterfaceAddress
 from keepstep.errors import UsageError
-from keepstep.monitor.sources import rdma_ports
 
 MANAGEMENT = "10.0.0.7"
 MACHINE = [
@@ -26,7 +25,7 @@ MACHINE = [
 @pytest.fixture(autouse=True)
 def _machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(interfaces, "local_interfaces", lambda: MACHINE)
-    monkeypatch.setattr(rdma_ports, "NCCL_SYSTEM_FILE", tmp_path / "nccl.conf")
+    monkeypatch.setattr("keepstep.inputs.nccl.SYSTEM_FILE", tmp_path / "nccl.conf")
 
 
 def chosen(environ: dict[str, str], control_address: str = MANAGEMENT) -> str:

@@ -18,7 +18,7 @@ def rules_for(source: str, kind: str) -> list[Rule]:
         rule
         for rule in DEFAULT_RULES
         if rule.source in (ANY, source)
-        and rule.kind in (ANY, kind)
+        and rule.covers_kind(source, kind)
         and (rule.source, rule.kind) != (ANY, ANY)
     ]
 

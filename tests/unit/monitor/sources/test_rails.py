@@ -10,6 +10,7 @@ from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
 from keepstep.core.policy.rules import Policy
+from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.network.paths.ibnetdiscover import parse_ibnetdiscover
 from keepstep.monitor.source import Place
 from keepstep.monitor.sources import infiniband, rdma_ports
@@ -22,7 +23,7 @@ HALF, DOWN = "200 Gb/sec (2X NDR)", "1: DOWN"
 @pytest.fixture(autouse=True)
 def plain_machine(monkeypatch, tmp_path):
     monkeypatch.setattr(infiniband, "cards", tuple)
-    monkeypatch.setattr(rdma_ports, "NCCL_SYSTEM_FILE", tmp_path / "nccl.conf")
+    monkeypatch.setattr("keepstep.inputs.nccl.SYSTEM_FILE", tmp_path / "nccl.conf")
 
 
 class Fleet:
@@ -226,7 +227,7 @@ def test_ports_are_selected_as_nccl_does(selection, expected):
 def test_environment_overrides_the_users_and_the_systems_nccl_files(tmp_path):
     (tmp_path / "nccl.conf").write_text("NCCL_A=system\nNCCL_B=system\nNCCL_C==system\n#NCCL_D=1\n")
     (tmp_path / ".nccl.conf").write_text("NCCL_A=user\r\nNCCL_B=user\r\n")
-    settings = rdma_ports.nccl_settings({"HOME": str(tmp_path), "NCCL_A": "own"})
+    settings = nccl_settings({"HOME": str(tmp_path), "NCCL_A": "own"})
     assert settings == {"NCCL_A": "own", "NCCL_B": "user", "NCCL_C": "=system"}
 
 
