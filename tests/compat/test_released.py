@@ -108,6 +108,8 @@ def test_released_script_and_settings_run_with_the_same_outputs() -> None:
     released = read_reports(Path("run").rename("released"))
     # Both releases' jobs may run at once, and jobs on one machine need different names.
     assert_nothing_removed("live", interface.live(f"example-{secrets.token_hex(4)}"))
+    # Injected faults do not count, and the report has keys for the causes and outcomes of those that do.
+    interface.cli("guarantee correct run 1 --not-resolved --by test --because counted")
     assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
     current = read_reports(Path("run"))
     for rank in (0, 1):

@@ -30,7 +30,8 @@ QUICK = (
     "tests/scenarios",
     "tests/browser",
 )
-KUBERNETES = "tests/schedulers/kubernetes"  # one unit, because its tests share a control plane
+# Each is one unit: Kubernetes's tests share a control plane, and Slurm's a job name, and so its shared memory.
+SCHEDULERS = ("tests/schedulers/kubernetes", "tests/schedulers/slurm")
 SPLIT_BY_TEST = ("tests/unit/wire/test_fuzz.py",)  # quick by default, but an hour under `make fuzz`
 
 
@@ -42,8 +43,8 @@ def sort_longest_first(items: list[pytest.Item]) -> None:
 def unit(nodeid: str) -> str:
     """Return the scheduling unit of a test."""
     path, _, name = nodeid.partition("::")
-    if path.startswith(KUBERNETES):
-        return KUBERNETES
+    if path.startswith(SCHEDULERS):
+        return next(filter(path.startswith, SCHEDULERS))
     if "::" in name:
         return f"{path}::{name.partition('::')[0]}"
     return path if path.startswith(QUICK) and path not in SPLIT_BY_TEST else nodeid
