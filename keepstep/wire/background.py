@@ -3,9 +3,6 @@
 A mark is an empty file in the node's segment directory. A marked process leads its own session. With autogroup
 (sched(7)), only the nice value of that session counts against the ranks, and any user may lower and restore it. In a
 CPU cgroup, only those of the threads count, and restoring them takes a privilege. So both are set.
-
-A weight only divides one core's time. At the lowest level, threads also get SCHED_IDLE, so that a waking rank takes
-their core instead of queueing behind another rank.
 """
 
 from __future__ import annotations
@@ -35,9 +32,6 @@ class ThreadSetting(NamedTuple):
 
 
 NICE = ThreadSetting(partial(os.getpriority, os.PRIO_PROCESS), partial(os.setpriority, os.PRIO_PROCESS))
-_POLICY = ThreadSetting(
-    os.sched_getscheduler, lambda thread, policy: os.sched_setscheduler(thread, policy, os.sched_param(0))
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +79,6 @@ class BackgroundProcess:
         wanted = min(self.nice + thread_level, 19)
         others = {min(self.nice + level, 19) for level in _LEVELS} - {wanted}
         change_threads(self.pid, NICE, others, wanted)
-        if thread_level == LOWEST:
-            change_threads(self.pid, _POLICY, [os.SCHED_OTHER, os.SCHED_BATCH], os.SCHED_IDLE)
-        elif self.kind == DRILL:
-            change_threads(self.pid, _POLICY, [os.SCHED_IDLE], os.SCHED_BATCH)
         autogroup = Path(f"/proc/{self.pid}/autogroup")
         try:
             level = int(autogroup.read_text().rpartition(" ")[2])

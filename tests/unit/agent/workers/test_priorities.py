@@ -58,7 +58,6 @@ class Node:
 
         wait_until(settled, 30, f"level {session}", poll_s=0.11)
         assert os.getpriority(os.PRIO_PROCESS, pid) == min(os.nice(0) + thread, 19)
-        assert (os.sched_getscheduler(pid) == os.SCHED_IDLE) == (thread == LOWEST)
 
 
 def drill_yields(node: Node, pid: int, child: int, reversible: bool) -> None:
