@@ -245,6 +245,9 @@ class DrillSource:
 
     def _on_note(self, key: str, held: int | None) -> None:
         if key == case.START:
+            # Otherwise a drill that asks again at once could get the manifest of this offer, time after time.
+            if (server := self._server) is not None:
+                server.withdraw(case.START)
             self._complete = held is not None
             self._copied.set()
         else:

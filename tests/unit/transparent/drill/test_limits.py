@@ -112,6 +112,18 @@ def test_a_drill_that_would_not_fit_copies_nothing_and_releases_the_rank(monkeyp
     assert notes == [(case.START, None)]
 
 
+def test_an_offer_is_withdrawn_before_the_drill_can_ask_again():
+    rank = source.DrillSource(Mock(), Mock(), 0)
+    rank._server = server = StateServer("127.0.0.1", TOKEN, on_note=rank._on_note)
+    try:
+        server.offer(case.START, *tensors_offer())
+        case.notify_source(server.address, TOKEN, case.START, None)
+        with pytest.raises(case.TransferError):
+            case.fetch_manifest(server.address, TOKEN, case.START, 0.2)
+    finally:
+        server.close()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("delayed", ["receive", "notify_source"])
 def test_a_drill_that_is_slow_to_get_the_cpu_asks_again_and_the_rank_waits_longer(monkeypatch, delayed):
