@@ -33,7 +33,7 @@ def kubernetes(
     node_selector: Annotated[list[str] | None, _option("--node-selector", "KEY=VALUE", "Label that the machines must have. Repeatable.")] = None,
     volume: Annotated[list[str] | None, _option("--volume", "CLAIM:PATH[:ro]", "Mount an existing PersistentVolumeClaim in all pods. Repeatable.")] = None,
     resource: Annotated[list[str] | None, _option("--resource", "NAME=AMOUNT", "Further resource of each node pod, such as rdma/hca=1. Repeatable.")] = None,
-    toleration: Annotated[list[str] | None, _option("--toleration", "TAINT", "Taint that all pods tolerate, as KEY[=VALUE][:EFFECT]. Repeatable.")] = None,
+    toleration: Annotated[list[str] | None, _option("--toleration", "TAINT", "Taint that all pods tolerate, as KEY=VALUE:EFFECT. VALUE and EFFECT are optional. Repeatable.")] = None,
     pod_label: Annotated[list[str] | None, _option("--pod-label", "KEY=VALUE", "Label of all pods and other objects. Repeatable.")] = None,
     pod_annotation: Annotated[list[str] | None, _option("--pod-annotation", "KEY=VALUE", "Annotation of the node pods, such as their Multus networks. Repeatable.")] = None,
     pod_template: Annotated[str, _option("--pod-template", "FILE", "YAML or JSON with any other fields of the pods.")] = "",
