@@ -31,7 +31,11 @@ def train_until_protected(job: Cluster, incidents: int) -> None:
     def protected() -> bool:
         nonlocal due_s, pause_s
         permitted = int((job.folder / "permit").read_text())
-        if time.monotonic() >= due_s and job.status()["step"] >= permitted - 1:
+        # The status stands still until the ranks enter a new generation, which they do in their next step.
+        status = job.status()
+        if time.monotonic() >= due_s and (
+            status["step"] >= permitted - 1 or status["state"] in ("migrating", "recovering")
+        ):
             permit(job.folder, permitted + 1)
             due_s, pause_s = time.monotonic() + pause_s, pause_s * 1.3
         if len(job.ledger("incident_closed")) < incidents:
