@@ -16,7 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.accounting.health_warnings import SCHEDULERS, Meaning, meaning_of
+from keepstep.core.accounting.health_warnings import Meaning, meaning_of
+from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
 from keepstep.core.state.checkpoints import UNSAVED

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.core.network import signals as network
+from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 
 MEASURING_SOURCES = ("kernel", "nvml", "prometheus", "infiniband", "host")
-SCHEDULERS = ("slurm", "kubernetes")
 STRAGGLER = "straggler"
 
 # The documentation lists these words. A final * matches any ending.

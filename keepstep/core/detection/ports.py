@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
 from keepstep.core.policy.health_report import truncate_detail
+from keepstep.core.policy.rules import LINK_FAILURES
 
 SOURCE = "infiniband"
 STATE, RATE, BUSY, SWITCH = "port_state", "port_rate", "port_busy", "switch_ports"
@@ -29,7 +30,7 @@ STALE_S = 1800.0  # large jobs repeat an unchanged reading only every ten minute
 CACHE_S, FEW_NODES = 10.0, 32  # the median of a larger rail is cached, and includes the port itself
 MAX_PORTS = 128  # per node
 _COUNTED = (ERRORS, RETRANSMITS, CONGESTION, XMIT_WAIT)
-_LINK_FAULTS = (STATE, ERRORS, "link_downed", "link_error_recovery", "symbol_error")
+_LINK_FAULTS = (*LINK_FAILURES, ERRORS)
 _GUID = re.compile(r"GUID 0x([0-9a-f]{16})")
 
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
 from keepstep.core.network import signals as network
-from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
+from keepstep.core.policy.rules import ANY, SCHEDULERS, Policy, PolicyAction, Rule
 from keepstep.core.policy.shared_signals import PORT_SOURCE, SharedSignals, Symptom, symptom_of
 
 HOUR_S = 3600.0
@@ -21,7 +21,6 @@ MAX_ENTRIES = 10_000  # limit for each of streaks, cooldowns and decisions; the 
 # A reading stays valid until the next one, up to this limit. Ranks with long steps report only every few
 # minutes.
 READING_VALID_S = 300.0
-SCHEDULERS = ("slurm", "kubernetes")
 # By default, the policy moves this many ranks per hour, or these nodes' ranks, or this share: whichever is most.
 BUDGET_RANKS, BUDGET_NODES, BUDGET_SHARE = 8, 2, 0.1
 MOVES_PER_RANK = 2

@@ -17,6 +17,7 @@ ANY = "*"
 QUARANTINE_SCOPES = ("none", "slot", "node")
 # The other signals of a port, such as a low rate, move ranks only under a rule that names their kind.
 LINK_FAILURES = ("link_downed", "link_error_recovery", "symbol_error", "port_state")
+SCHEDULERS = ("slurm", "kubernetes")  # the sources that report a scheduler's drains
 
 
 class PolicyAction(enum.StrEnum):

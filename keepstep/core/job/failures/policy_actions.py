@@ -23,8 +23,8 @@ from keepstep.core.job.scheduling.migration import (
 )
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
-from keepstep.core.policy.engine import SCHEDULERS, AffectedRanks, Decision, Place, insert_bounded
-from keepstep.core.policy.rules import PolicyAction
+from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
+from keepstep.core.policy.rules import SCHEDULERS, PolicyAction
 from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
