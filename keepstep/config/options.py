@@ -40,7 +40,7 @@ from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
 LOOPBACK = "127.0.0.1"
-_CHECKPOINT_DETAILS = ("checkpoint_every", "checkpoint_keep", "checkpoint_timeout")
+_CHECKPOINT_DETAILS = ("checkpoint_every", "checkpoint_keep", "checkpoint_timeout", "resume_with_changes")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,6 +259,7 @@ def _checkpoints(
         every_steps=settings["checkpoint_every"].steps,
         keep=settings["checkpoint_keep"],
         timeout_s=settings["checkpoint_timeout"],
+        apply_changes=settings["resume_with_changes"],
     )
 
 

@@ -464,6 +464,16 @@ SETTINGS = (
         failover=True,
     ),
     Setting(
+        name="resume-with-changes",
+        group=Group.CHECKPOINTS,
+        commands=JOB_COMMANDS,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="Let edited code and changed settings take effect when the job resumes from a checkpoint.",
+        failover=True,
+        format=_switch,
+    ),
+    Setting(
         name="rdzv-endpoint",
         group=Group.CLUSTER,
         commands=RUN_ONLY,

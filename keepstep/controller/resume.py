@@ -153,7 +153,7 @@ def _resumed_checkpoints(run_dir: RunDirectory, stored: JobSpec, spec: JobSpec) 
             f"{run_dir.path} holds an unfinished job that was started with {before}. Choose another --log-dir, "
             "or start the controller with the original arguments"
         )
-    return replace(new, run=old.run)
+    return replace(new, run=old.run, apply_changes=old.apply_changes)
 
 
 def _token(run_dir: RunDirectory) -> str:

@@ -21,7 +21,7 @@ from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.actions import Announce
-from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.core.state.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
 from keepstep.wire.messages import JobSpec
@@ -104,6 +104,8 @@ class _Tail:
                 self._warming_up, self._hidden = True, deque(maxlen=FAILED_WARM_UP_LINES)
             elif line == WARM_UP_ENDED:
                 self._warming_up, self._hidden = False, None
+            elif line.startswith(CHANGE_PREFIX):
+                continue
             elif not self._warming_up:
                 yield line
             elif self._hidden is not None:

@@ -48,6 +48,10 @@ def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:
     history += [counted(found["rollbacks"], "rollback")] if found["rollbacks"] else []
     if history:
         lines.append(f"{', '.join(history)}: {counted(found['steps_lost'], 'step')} lost")
+    for key, text in (("changed", "no longer the same run since"), ("ignored", "changes were ignored at")):
+        if note := found.get(key):
+            more = "; and more" if len(note["changes"]) > 3 else ""
+            lines.append(f"{text} step {note['step']}: {'; '.join(note['changes'][:3])}{more}")
     if found["obstacle"]:
         lines.append(f"no checkpoints are saved: {found['obstacle']}")
     elif found["last_error"]:

@@ -168,6 +168,7 @@ def _checkpoints(histories: Sequence[JobHistory], from_s: float, to_s: float) ->
         "steps_lost_in_rollbacks": lost["rolled_back"],
         "resumes": events["resumed"],
         "steps_lost_between_runs": lost["resumed"],
+        "resumes_with_changes": events["changed"],
     }
 
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from keepstep.core.message import message
 
+CHANGES_FLAG = "--resume-with-changes"
+MAX_CHANGES = 40  # listed by the launcher and in the ledger, of the applied and of the ignored ones
+
 
 @message("CheckpointSpec")
 class CheckpointSpec:
@@ -15,6 +18,7 @@ class CheckpointSpec:
         every_s: The interval between saves. If it and `every_steps` are 0, the interval is chosen automatically.
         every_steps: Save at multiples of this step count instead.
         timeout_s: The time limit of one save.
+        apply_changes: Whether changed code and settings take effect in a resume. See `applies_changes_to`.
     """
 
     directory: str
@@ -23,6 +27,11 @@ class CheckpointSpec:
     every_steps: int = 0
     keep: int = 3
     timeout_s: float = 600.0
+    apply_changes: bool = False
+
+    def applies_changes_to(self, name: str) -> bool:
+        """Whether new settings replace those in a checkpoint. A rollback to one of this launch changes nothing."""
+        return self.apply_changes and f"-{self.run}-g" not in name
 
     def name(self, step: int, generation: int, *, emergency_save: bool = False) -> str:
         """Return the name of a checkpoint's directory. Every rank derives the same one."""

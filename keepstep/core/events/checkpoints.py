@@ -42,10 +42,17 @@ class CheckpointOffered(ResentEvent):
 
 @message("CheckpointRestored")
 class CheckpointRestored(ResentEvent):
-    """A member of a fresh generation has verified and loaded its part of the checkpoint."""
+    """A member of a fresh generation has verified and loaded its part of the checkpoint.
+
+    Attributes:
+        applied: The differences from the job that saved it which have taken effect.
+        ignored: Those that the checkpoint overrides.
+    """
 
     worker: int
     step: int
+    applied: tuple[str, ...] = ()
+    ignored: tuple[str, ...] = ()
 
 
 @message("CheckpointRejected")

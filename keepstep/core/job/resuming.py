@@ -9,6 +9,7 @@ from __future__ import annotations
 from keepstep.core.actions import FindCheckpoints
 from keepstep.core.checkpoints.types import StoredCheckpoint
 from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChosen
+from keepstep.core.job.checkpointing.changes import collect_changes, report_changes
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.checkpointing.saving import is_committing
@@ -146,6 +147,7 @@ def generation_started(state: JobState, generation: Generation, now_s: float) ->
     """Wait for the members of a fresh generation to load its checkpoint."""
     if state.config.checkpoints is not None:
         state.checkpoints.loading = set(generation.ranks)
+        state.checkpoints.applied, state.checkpoints.ignored = [], []
         for number in generation.ranks:
             state.members.workers[number].step = generation.start_step
         if not generation.checkpoint:
@@ -156,8 +158,10 @@ def checkpoint_restored(state: JobState, event: CheckpointRestored, now_s: float
     loading = state.checkpoints.loading
     if loading and event.worker in loading and state.is_member(event.worker):
         loading.remove(event.worker)
+        collect_changes(state, event)
         if not loading:
             assert state.newest is not None
+            report_changes(state, state.newest)
             _all_started(state, state.newest, now_s)
             if state.transparent:  # each rank has stored the snapshot that a replacement needs
                 state.end_setup()

@@ -101,6 +101,8 @@ class CheckpointTotals:
     steps_lost: int = 0  # in rollbacks and since the previous run
     newest: Mapping[str, Any] | None = None  # the checkpoint that a rollback would load
     resumed: Mapping[str, Any] | None = None  # the note about the previous run
+    changed: Mapping[str, Any] | None = None  # the last note about applied changes
+    ignored: Mapping[str, Any] | None = None  # the last note about changes that the checkpoint overrides
     last_error: str = ""  # unless a save has succeeded since
 
     def add(self, note: Mapping[str, Any]) -> None:
@@ -110,6 +112,10 @@ class CheckpointTotals:
                 self.saved, self.newest, self.last_error = self.saved + 1, _without_kind(note), ""
             case "failed":
                 self.failed, self.last_error = self.failed + 1, str(note["reason"])
+            case "changed":
+                self.changed = _without_kind(note)
+            case "ignored":
+                self.ignored = _without_kind(note)
             case "resumed" | "rolled_back" as event:
                 self.steps_lost += int(note["steps_lost"])
                 self.newest = {"name": note["name"], "step": note["step"]} if note["name"] else None
@@ -139,6 +145,7 @@ class CheckpointState:
         previous: The progress that the directory held when it was last listed.
         reached: The committed steps before the current restart.
         loading: The members that have yet to load the checkpoint. None once all ranks have started.
+        applied, ignored: The changes that the other members have reported with it.
         started: Whether the ranks of this run have ever started.
         closed: Recent saves -> whether they were committed, to recognize repeated reports.
         next_s: When the next save is due; None before the first is scheduled.
@@ -155,6 +162,8 @@ class CheckpointState:
     previous: TrainingProgress | None = None
     reached: int = 0
     loading: set[int] | None = field(default_factory=set)
+    applied: list[str] = field(default_factory=list)
+    ignored: list[str] = field(default_factory=list)
     started: bool = False
     request: SaveRequest | None = None
     saves: dict[str, Save] = field(default_factory=dict)

@@ -16,6 +16,8 @@ IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process 
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
 WARM_UP_ENDED = b"keepstep: the warm-up has ended"
 WARM_UP_BEGAN = b"keepstep: the warm-up begins"  # only for a rank that resumes from a checkpoint
+# Starts a line of a worker's log that the console omits, because the controller reports it for all ranks.
+CHANGE_PREFIX = b"keepstep: change since the checkpoint"
 
 
 @dataclass(slots=True, kw_only=True)

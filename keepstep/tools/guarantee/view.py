@@ -151,6 +151,10 @@ def _checkpoints(counts: Mapping[str, int]) -> list[Section]:
         ["resumes of an earlier run", str(counts["resumes"]), str(counts["steps_lost_between_runs"])],
     ]
     text = ["A run that was cut off counts as a failure only if its own ledger is in this report."]
+    if changed := counts.get("resumes_with_changes"):
+        text.append(
+            f"Resumes that applied changes, after which the run is no longer the same one: {changed}."
+        )
     return [Section(title="Checkpoints", text=text, head=("", "count", "steps lost"), rows=rows)]
 
 

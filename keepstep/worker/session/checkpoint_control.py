@@ -7,10 +7,11 @@ write with `written`, and calls `hold`.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
@@ -18,7 +19,7 @@ from keepstep.checkpoint.background import describe_error
 from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
 from keepstep.core.checkpoints.barrier import BarrierRequest
-from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.checkpoints.types import MAX_CHANGES, CheckpointSpec
 from keepstep.core.events import (
     CheckpointOffered,
     CheckpointRejected,
@@ -27,14 +28,17 @@ from keepstep.core.events import (
     CheckpointWritten,
     SignalDeferred,
 )
+from keepstep.core.state.launch import CHANGE_PREFIX
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import StateAdopted
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import stop_signal
 
 MAX_REASON_CHARS = 2000
+MAX_CHANGE_CHARS = 500
 SLACK_S = 30.0  # added to the controller's deadline, which normally ends a wait first
 POLL_S = 0.5
 
@@ -66,6 +70,19 @@ class CheckpointedSession(Protocol):
     def abort(self, reason: str) -> None: ...
 
     def terminate(self, reason: str, *, status: int) -> NoReturn: ...
+
+
+def _log_changes(outcome: str, changes: Sequence[str]) -> tuple[str, ...]:
+    """Write all changes to this worker's log, and return as many as the controller needs."""
+    lines = [
+        for_terminal(change).encode(errors="backslashreplace").decode() for change in dict.fromkeys(changes)
+    ]
+    for line in lines:
+        print(f"{CHANGE_PREFIX.decode()}, {outcome}: {line}", file=sys.stderr, flush=True)
+    return tuple(
+        line if len(line) <= MAX_CHANGE_CHARS else f"{line[:MAX_CHANGE_CHARS]}..."
+        for line in lines[: MAX_CHANGES + 1]
+    )
 
 
 class CheckpointControl:
@@ -145,12 +162,28 @@ class CheckpointControl:
             return None
         return self.directory / generation.checkpoint
 
-    def loaded(self, step: int, lineage: str) -> None:
-        """Continue from the verified checkpoint. Call it once the fresh generation is connected."""
+    @property
+    def applies_changes(self) -> bool:
+        """Whether the script's new settings replace those in `to_load`."""
+        path = self.to_load
+        return self._spec is not None and path is not None and self._spec.applies_changes_to(path.name)
+
+    def loaded(
+        self, step: int, lineage: str, *, applied: Sequence[str] = (), ignored: Sequence[str] = ()
+    ) -> None:
+        """Continue from the verified checkpoint. Call it once the fresh generation is connected.
+
+        Args:
+            step: The checkpoint's committed steps.
+            lineage: Their digest.
+            applied: One phrase for each change that has taken effect, such as "lr was 0.1 and is 0.01".
+            ignored: The same for the changes that the checkpoint overrides.
+        """
         session = self._session
         session.dispatch(StateAdopted(step=step, lineage=Lineage(lineage, step)))
         session.segment.step = session.segment.published = step
-        self._send(CheckpointRestored(worker=self._worker, step=step))
+        applied, ignored = _log_changes("applied", applied), _log_changes("ignored", ignored)
+        self._send(CheckpointRestored(worker=self._worker, step=step, applied=applied, ignored=ignored))
 
     def reject(self, reason: str, *, damaged: bool) -> NoReturn:
         """Give up loading. An older checkpoint is tried if this one is `damaged`, and otherwise the job ends."""

@@ -43,6 +43,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "open-metrics": "yes",
         "net-monitor": "yes",
         "no-transparent": "yes",
+        "resume-with-changes": "yes",
         "require-protection": "yes",
         "webhook": "https://example.org/hook",
         "replace-unit": "node",
