@@ -99,6 +99,9 @@ def notes(stats: RunStats) -> list[str]:
             f"The reports of rank {ranks} are missing: pass the run directories of other nodes with "
             "--reports."
         )
+    if changed := (stats.status.get("checkpoints") or {}).get("changed"):
+        listed = "; ".join(changed["changes"]) + ("; and more" if changed["truncated"] else "")
+        found.append(f"From step {changed['step']} on, this is no longer the same run: {listed}.")
     if stats.non_finite_steps:
         found.append(f"{counted(stats.non_finite_steps, 'step')} had a non-finite loss, which is not shown.")
     return found + [f"{note[0].upper()}{note[1:]}." for note in stats.clock_notes]

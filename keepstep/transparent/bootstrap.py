@@ -23,7 +23,7 @@ from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import launch, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collector import collector_paused
-from keepstep.worker.process import script_runner
+from keepstep.worker.process import input_recorder, script_runner
 from keepstep.worker.process.patching import replace_function
 from keepstep.worker.session import rank_environment, spare_start
 
@@ -135,6 +135,8 @@ def run(command: Sequence[str]) -> None:
         spare.await_restart()
     elif "RANK" not in os.environ:
         rank_environment.guard_rank_variables(spare_start.wait_for_rank)
+    if role != "spare":  # a replacement finds the inputs in its rank's record
+        input_recorder.begin(command)
     install()
     script_runner.run(command, on_end=_on_script_end)
 

@@ -20,6 +20,7 @@ from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute,
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
+from keepstep.worker.process import input_recorder
 
 MAX_WAYPOINTS = 64
 _MAX_STEP_WRAPPERS = 4  # frames between a call of `step()` and the hook, such as a scheduler's
@@ -174,7 +175,11 @@ class RouteTracker:
         if state.step == 0:
             results, files = self._collectives.take_results(), sandbox.record_first_commit()
             route = WarmupRoute(
-                setup_results=results, files=files, sites=(state.site,), native=captured.native
+                setup_results=results,
+                files=files,
+                inputs=input_recorder.encoded(),
+                sites=(state.site,),
+                native=captured.native,
             )
         elif new_site or (captured.native - route.native and self._can_add_waypoint()):
             route = self._with_waypoint(captured, new_site=new_site)

@@ -63,12 +63,14 @@ class WarmupRoute:
     Attributes:
         setup_results: The results of the collectives before the first commit point.
         files: Which files the job had created by then, for the sandbox.
+        inputs: The encoded `SetupInputs` that are in effect, if the job saves checkpoints.
         sites: All sites so far.
         native: The most process-local objects of each type in any snapshot since the last new site.
     """
 
     setup_results: bytes = b""
     files: bytes = b""
+    inputs: bytes = b""
     waypoints: tuple[Waypoint, ...] = ()
     sites: tuple[str, ...] = ()
     native: Counter[str] = field(default_factory=Counter)
@@ -104,6 +106,7 @@ class RecordCodec:
             "state": _pack_state(record.state, pages),
             "setup": pages.add(route.setup_results),
             "files": pages.add(route.files),
+            "inputs": pages.add(route.inputs),
             "waypoints": [
                 [_pack_state(one.start, pages), pages.add(one.results), one.leads_to]
                 for one in route.waypoints
@@ -178,6 +181,7 @@ class RecordCodec:
         route = WarmupRoute(
             setup_results=pages[contents["setup"]],
             files=pages[contents["files"]],
+            inputs=pages[contents["inputs"]] if "inputs" in contents else b"",
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
             native=Counter(contents.get("native_by_name", {})),

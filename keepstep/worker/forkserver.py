@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.worker.process import input_recorder
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
 from keepstep.worker.process.script_runner import run, set_proc_cmdline
@@ -133,6 +134,7 @@ def main(agent: socket.socket, modules: str) -> None:
         run_and_exit(lambda: importlib.import_module(BOOTSTRAP).run(request["command"]), inherited)
     if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
         guard_rank_variables(wait_for_rank)
+    input_recorder.begin(request["command"])
     run_and_exit(lambda: run(request["command"]), inherited)
 
 

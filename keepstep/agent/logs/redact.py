@@ -10,11 +10,8 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 
-SECRET_NAME = re.compile(
-    r"TOKEN(?!IZ)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|PRIVATE|API_?KEY|ACCESS_?KEY|COOKIE|"
-    r"_(KEY|PWD|AUTH|PAT|DSN)$|^(KEY|AUTH)$",
-    re.I,
-)
+from keepstep.inputs.secret_values import SECRET_NAME
+
 # A shorter value is more likely a number or a flag, and redacting it would garble the text.
 MIN_SECRET_BYTES = 6
 REDACTED = b"***"

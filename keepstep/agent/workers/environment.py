@@ -11,7 +11,7 @@ from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, RECORD_INPUTS_VARIABLE
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
@@ -77,7 +77,7 @@ def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str]
     """Return the command for a worker that runs Keepstep's code before its script, or None if it does not."""
     if placement.bootstrap:
         module = "keepstep.transparent.bootstrap"
-    elif placement.rank is None:
+    elif placement.rank is None or spec.checkpoints is not None:
         module = "keepstep.worker.session.spare_start"
     else:
         return None
@@ -107,6 +107,8 @@ def worker_environment(
     )
     if placement.bootstrap:
         env[BOOTSTRAP_VARIABLE] = placement.bootstrap
+    if spec.checkpoints is not None:
+        env[RECORD_INPUTS_VARIABLE] = "1"
     _add_torchrun_variables(env, spec, placement)
     if tls is not None:
         env.update(tls.environment())

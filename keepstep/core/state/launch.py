@@ -12,6 +12,7 @@ MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
 TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
 TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
 BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
+RECORD_INPUTS_VARIABLE = "KEEPSTEP_RECORD_INPUTS"  # set for the workers of a job that saves checkpoints
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
 WARM_UP_ENDED = b"keepstep: the warm-up has ended"

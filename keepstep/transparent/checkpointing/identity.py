@@ -9,22 +9,20 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import itertools
 import os
 import platform
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 
+from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.transparent.launch import Invocation
+from keepstep.worker.process import setup_inputs
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
 ARGUMENTS, VERSIONS = "arguments", "versions"  # the kinds of changes that the user can accept
 
-_CONFIGURATION_SUFFIXES = (".cfg", ".conf", ".gin", ".ini", ".json", ".py", ".toml", ".yaml", ".yml")
-_MAX_CONFIGURATION_BYTES = 1 << 20
 _MAX_LISTED = 5
 
 
@@ -47,6 +45,8 @@ class ScriptIdentity:
         libraries: The version of each imported library that has one.
         devices: How ranks map to GPUs, if the script uses any. A snapshot holds device indices.
         hardware: What may change the rounding, but not the meaning of a snapshot.
+        inputs: The encoded `SetupInputs` that are in effect. They name the changes, including those that an earlier
+            resume has ignored, whereas `arguments` and `configuration` decide whether a resume is refused.
     """
 
     entry: str
@@ -58,6 +58,7 @@ class ScriptIdentity:
     libraries: dict[str, str] = field(default_factory=dict)
     devices: str = ""
     hardware: str = ""
+    inputs: str = ""
 
 
 class IdentityObserver:
@@ -71,7 +72,7 @@ class IdentityObserver:
         else:
             self._root, self._entry = os.path.split(os.path.realpath(os.path.join(self._directory, first)))
         self._arguments = arguments
-        self._configuration = self._read_configuration()
+        self._configuration = setup_inputs.named_configuration(arguments, self._directory)
         self._sources: dict[str, str] = {}
         self._libraries: dict[str, str] = {}
         self._seen: set[str] = set()
@@ -90,12 +91,12 @@ class IdentityObserver:
             elif version := _version(name, variables):
                 self._libraries[name] = version
 
-    def identity(self) -> ScriptIdentity:
+    def identity(self, inputs: bytes = b"") -> ScriptIdentity:
         """Return the identity so far. A file that has changed since the start is an output, and is left out."""
-        now = self._read_configuration()
+        now = setup_inputs.named_configuration(self._arguments, self._directory)
         return ScriptIdentity(
             entry=self._entry,
-            arguments=self._arguments,
+            arguments=setup_inputs.conceal_arguments(self._arguments),
             python=_python(),
             world_size=int(os.environ["WORLD_SIZE"]),
             sources=dict(self._sources),
@@ -103,12 +104,22 @@ class IdentityObserver:
             libraries=dict(self._libraries),
             devices=_devices() if _uses_gpu() else "",
             hardware=_hardware(),
+            inputs=inputs.decode(),
         )
 
-    def changes(self, saved: ScriptIdentity) -> list[IdentityChange]:
+    def changes(self, saved: ScriptIdentity, *, with_changes: bool = False) -> list[IdentityChange]:
         """Return the differences from `saved` that the user has not accepted. Libraries count once imported."""
         accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {""}
+        accepted |= {ARGUMENTS} if with_changes else set()
         return [change for change in self._all_changes(saved) if change.kind not in accepted]
+
+    def named_file_changes(self, saved: ScriptIdentity) -> list[str]:
+        """Describe the edited configuration files that the arguments name, whether or not the setup reads them."""
+        return [
+            setup_inputs.file_change(setup_inputs.recorded_name(name, self._directory))
+            for name, digest in saved.configuration.items()
+            if self._configuration.get(name, digest) != digest
+        ]
 
     def _all_changes(self, saved: ScriptIdentity) -> Iterator[IdentityChange]:
         if saved.world_size != (world_size := int(os.environ["WORLD_SIZE"])):
@@ -127,27 +138,14 @@ class IdentityObserver:
             path = os.path.join(self._root, name)
             if (now := _digest(path)) != digest and (now or not os.path.isabs(name)):  # else it was generated
                 yield IdentityChange(f"{path} has changed" if now else f"{path} is missing")
-        if saved.arguments != self._arguments:
-            yield IdentityChange(_argument_change(saved.arguments, self._arguments), ARGUMENTS)
-        for name, digest in saved.configuration.items():
-            if self._configuration.get(name, digest) != digest:
-                yield IdentityChange(f"{name}, which the arguments name, has changed", ARGUMENTS)
+        for text in setup_inputs.argument_changes(saved.arguments, self._arguments) + self.named_file_changes(
+            saved
+        ):
+            yield IdentityChange(text, ARGUMENTS)
         for name, version in saved.libraries.items():
             # The header's format decides which releases of Keepstep can read a snapshot.
             if name != "keepstep" and self._libraries.get(name, version) != version:
                 yield IdentityChange(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
-
-    def _read_configuration(self) -> dict[str, str]:
-        found = {}
-        for name in (word.rpartition("=")[2].removeprefix("@") for word in self._arguments):
-            with contextlib.suppress(OSError, ValueError):
-                path = os.path.join(self._directory, name)
-                if (
-                    name.endswith(_CONFIGURATION_SUFFIXES)
-                    and os.path.getsize(path) <= _MAX_CONFIGURATION_BYTES
-                ):
-                    found[name] = _digest(path)
-        return found
 
 
 def explain(changes: list[IdentityChange]) -> str:
@@ -157,6 +155,7 @@ def explain(changes: list[IdentityChange]) -> str:
     text = f"its snapshots belong to another program: {text}. Undo that to resume"
     if all(change.kind for change in changes):
         kinds = ",".join(sorted({change.kind for change in changes}))
+        text += f", or pass {CHANGES_FLAG} to apply the changes" if kinds == ARGUMENTS else ""
         text += f", or set {DESPITE_VARIABLE}={kinds} to continue with the saved values of all variables"
     return text
 
@@ -165,19 +164,6 @@ def hardware_change(saved: ScriptIdentity) -> str:
     """Return why the coming steps may round differently from those of the saved job, or an empty string."""
     now = _hardware()
     return "" if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
-
-
-def _argument_change(old: list[str], new: list[str]) -> str:
-    """Quote only the part that differs, with the option before it."""
-    start = _common_length(old, new)
-    end = _common_length(old[start:][::-1], new[start:][::-1])
-    start -= start > 0 and old[start - 1].startswith("-")
-    before, after = (shlex.join(words[start : len(words) - end])[:200] for words in (old, new))
-    return f"the arguments had `{before}` and have `{after}`"
-
-
-def _common_length(one: list[str], other: list[str]) -> int:
-    return sum(itertools.takewhile(bool, map(str.__eq__, one, other)))
 
 
 def _digest(path: str) -> str:

@@ -104,7 +104,9 @@ class Resumption:
 
     def _check_identity(self) -> None:
         self._observer.note_modules(is_user_module)
-        if changes := self._observer.changes(self._stored.header.identity):
+        if changes := self._observer.changes(
+            self._stored.header.identity, with_changes=self._stored.with_changes
+        ):
             self._reject(identity.explain(changes))
 
     def _reject(self, reason: str) -> NoReturn:
@@ -140,10 +142,20 @@ class Resumption:
         self._on_restored(self._record, optimizer)
         self._recovery.start()
 
+    def _compare_inputs(self) -> list[str]:
+        """Name the setup's changed inputs, and put those that are in effect into the record."""
+        changes, inputs = self._stored.inputs.finish()
+        self._record = dataclasses.replace(
+            self._record, route=dataclasses.replace(self._record.route, inputs=inputs)
+        )
+        return changes + self._observer.named_file_changes(self._stored.header.identity)
+
     def _connect(self) -> None:
         """Connect the script's groups as in a recovery in which every log is empty."""
         session, collectives, header = self._session, self._script.collectives, self._stored.header
         assert self._generation is not None
+        changes = self._compare_inputs()
+        applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         collectives.go_live()
         try:
             collectives.connect(self._generation)
@@ -155,4 +167,4 @@ class Resumption:
             session.groups.set_state(place=ScriptPlace.STEP)
             session.warming_up = False
             session.dispatch(Connected(generation=self._generation.number))
-            session.checkpoints.loaded(header.step, header.lineage)
+            session.checkpoints.loaded(header.step, header.lineage, applied=applied, ignored=ignored)

@@ -28,7 +28,7 @@ from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.process import stop_signal
+from keepstep.worker.process import input_recorder, stop_signal
 from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors import serialization
@@ -62,6 +62,7 @@ class SnapshotCheckpointer:
         """Call at each commit point, also in a warm-up, to keep track of the script's models and modules."""
         if not self._control.enabled:
             return
+        input_recorder.stop()
         try:
             self._models.note(point)
             if len(sys.modules) != self._module_count:
@@ -133,7 +134,7 @@ class SnapshotCheckpointer:
             pieces=pieces,
             values=values,
             contents=described,
-            identity=self.observer.identity(),
+            identity=self.observer.identity(record.route.inputs),
             doubts=self._inexact_reasons,
         )
 

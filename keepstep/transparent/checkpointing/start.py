@@ -25,6 +25,7 @@ from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
+from keepstep.transparent.checkpointing.changed_inputs import InputComparison
 from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.sandbox.history import agent_start_ns
@@ -41,6 +42,7 @@ class StoredRank:
 
     Attributes:
         history: The sandbox's file history, continued into this job.
+        with_changes: Whether the job has --resume-with-changes. Even a rollback then tolerates changed inputs.
     """
 
     reader: PartReader
@@ -49,6 +51,8 @@ class StoredRank:
     record: bytes
     values: bytes
     history: bytes
+    inputs: InputComparison
+    with_changes: bool
 
 
 _opened: tuple[CheckpointSpec, str] | None = None
@@ -74,15 +78,20 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
     except (UntrustedError, OSError) as error:
         _reject(f"{error}. {reader.how_to_load}")
     history = sandbox.resumed_history(header.history.encode(), _pauses(directory, header.saved_ns))
-    _stored = StoredRank(reader, key, header, record, values, history)
-    if changes := identity.IdentityObserver(launch.original()).changes(header.identity):
+    inputs = InputComparison(
+        header.identity, launch.original(), history, applies=spec.applies_changes_to(name)
+    )
+    _stored = StoredRank(reader, key, header, record, values, inputs.history, inputs, spec.apply_changes)
+    if changes := identity.IdentityObserver(launch.original()).changes(
+        header.identity, with_changes=spec.apply_changes
+    ):
         abandon(identity.explain(changes))
     launch.begin_warm_up()
     try:
         sandbox.enter()
     except (UsageError, OSError) as error:
         abandon(f"the script cannot be started in a sandbox: {str(error).rstrip('.')}")
-    sandbox.load_history(history)
+    sandbox.load_history(inputs.history)
     sandbox.wake(rank)
 
 

@@ -24,9 +24,9 @@ from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
 from keepstep.transparent.collectives.log import CollectiveLog
 from keepstep.transparent.collectives.save_queue import SaveFuture, SaveQueue, pack
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.snapshot.rules import UncopyableError
+from keepstep.worker.process.patches import Patches
 from keepstep.worker.session.session import Session
 
 _PACKAGE = "torch.distributed.checkpoint"

@@ -18,8 +18,8 @@ from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
 from keepstep.transparent.loaders.shared_values import SharedValue, SharedValueRule
 from keepstep.transparent.loaders.worker import QUEUES
-from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import register_rule
+from keepstep.worker.process.patches import Patches
 
 ITERATORS = frozenset(
     {

@@ -18,10 +18,10 @@ from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
-from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import SetupRecorder
 from keepstep.transparent.sandbox.view import View
+from keepstep.worker.process.patches import Patches
 
 MECHANISMS = ("auto", "overlay", "redirect")
 

@@ -25,9 +25,9 @@ from keepstep.transparent.sandbox.history import (
     process_start_ns,
 )
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
 from keepstep.worker.process import mode
+from keepstep.worker.process.patches import Patches
 
 MAX_SCANNED_ENTRIES = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200  # of files that exist, and of those that do not

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import compress, repeat
 from typing import Any
 
-from keepstep.transparent.sandbox.patches import Patches
+from keepstep.worker.process.patches import Patches
 
 
 class LogFiles:

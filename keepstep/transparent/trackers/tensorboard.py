@@ -16,8 +16,8 @@ from collections.abc import Hashable, Iterator
 from typing import Any
 
 from keepstep.transparent import sandbox
-from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
+from keepstep.worker.process.patches import Patches
 
 _HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
 

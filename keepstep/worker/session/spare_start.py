@@ -28,7 +28,7 @@ from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_RANK_READ
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.shared_memory import Phase, WorkerSegment
-from keepstep.worker.process import local_rank, script_runner
+from keepstep.worker.process import input_recorder, local_rank, script_runner
 from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
@@ -197,8 +197,11 @@ def main() -> None:
     if (arguments := python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
             script_runner.set_proc_cmdline(command, os.environ)
-        guard_rank_variables(wait_for_rank)
-        script_runner.run([command[0], "-u", *arguments])
+        if "RANK" not in os.environ:
+            guard_rank_variables(wait_for_rank)
+        command = [command[0], "-u", *arguments]
+        input_recorder.begin(command)
+        script_runner.run(command)
     else:
         execute(command)
 

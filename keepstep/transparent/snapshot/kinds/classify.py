@@ -145,7 +145,7 @@ def kind_of(cls: Any) -> ObjectKind:
     ):
         if derives_from(prefix):
             return KINDS[kind]
-    if derives_from("keepstep.transparent.sandbox.patches.StandIn."):
+    if derives_from("keepstep.worker.process.patches.StandIn."):
         return STAND_INS
     if derives_from("builtins.memoryview.", "mmap.mmap."):
         return _MAPPINGS

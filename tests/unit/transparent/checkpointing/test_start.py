@@ -87,7 +87,7 @@ def test_each_change_is_named(project: Path, monkeypatch: pytest.MonkeyPatch) ->
         "Python was x86_64 CPython 3.9.1",
         f"{project}/layers.py is missing",
         "the arguments had `--lr 0.1` and have `--lr 0.2`",
-        "run.yaml, which the arguments name, has changed",
+        "the file run.yaml has changed",
         "some_library was 1.0 and is 2.0",
     ]
     assert [change.text[: len(text)] for change, text in zip(found, expected, strict=True)] == expected

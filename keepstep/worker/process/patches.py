@@ -137,9 +137,17 @@ class Patches:
         """Put the originals back."""
         self._removed_in_child = None
         self._removed[0] = 1
-        _rebind({id(wrapper): wrapper._original for wrapper in self._wrappers})
+        if self._wrappers:
+            _rebind({id(wrapper): _in_force(wrapper) for wrapper in self._wrappers})
         while self._undo:
             self._undo.pop()()
+
+
+def _in_force(function: object) -> object:
+    """Skip the replacements that have been removed, in whichever order that was."""
+    while type(function) is StandIn and function._patches._removed[0]:
+        function = function._original
+    return function
 
 
 def _rebind(replacements: Mapping[int, object]) -> None:

@@ -1,0 +1,93 @@
+"""Compare the inputs of a resuming rank's setup with the saved ones. Must not import torch.
+
+The sandbox hides what was created while a job ran, and an editor saves a file by creating a new one. So the
+configuration files are exempted here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import os
+from pathlib import PurePath
+
+from keepstep.transparent.checkpointing.identity import ScriptIdentity
+from keepstep.transparent.launch import Invocation
+from keepstep.transparent.sandbox.history import History, name_key, path_key
+from keepstep.worker.process import input_recorder, setup_inputs
+from keepstep.worker.process.setup_inputs import GENERATED, SetupInputs
+
+_MAX_ENTRIES = 2000  # of each directory that is searched for new configuration files
+
+
+class InputComparison:
+    """Create it before entering the sandbox, and call `finish` at the end of the warm-up.
+
+    Args:
+        saved: The identity in the checkpoint.
+        history: The sandbox's file history.
+        applies: Whether the changes take effect.
+
+    Attributes:
+        history: The history to load instead, which shows the inputs as they are now.
+    """
+
+    def __init__(
+        self, saved: ScriptIdentity, invocation: Invocation, history: bytes, *, applies: bool
+    ) -> None:
+        self._identity, self._directory, self._applies = saved, invocation.directory, applies
+        self._saved = SetupInputs.decode(saved.inputs.encode()) if saved.inputs else self._from_identity()
+        before = History.decode(history)
+        visible = [self._path(name) for name, digest in self._saved.files.items() if digest != GENERATED]
+        added = self._added_beside(visible, before)
+        self._hidden = [
+            path for path in added if not applies and name_key(path, self._directory) in before.missed
+        ]
+        if applies:
+            words = [word for word in invocation.command[3:] if self._is_new(word)]
+            visible += [*added, *filter(os.path.exists, map(self._path, setup_inputs.named_paths(words)))]
+        real = [PurePath(os.path.realpath(path)) for path in visible]
+        self.history = dataclasses.replace(
+            before,
+            found=before.found | {name_key(path, self._directory) for path in visible},
+            preceding=before.preceding
+            | {path_key(str(part)) for path in real for part in (path, *path.parents)},
+        ).encode()
+
+    def _from_identity(self) -> SetupInputs:
+        """Return what release 0.2.0 has recorded."""
+        files = {self._name(name): digest for name, digest in self._identity.configuration.items()}
+        return SetupInputs(arguments=setup_inputs.conceal_arguments(self._identity.arguments), files=files)
+
+    def _is_new(self, word: str) -> bool:
+        return setup_inputs.conceal_arguments([word])[0] not in self._saved.arguments
+
+    def _path(self, name: str) -> str:
+        return os.path.normpath(os.path.join(self._directory, name))
+
+    def _name(self, path: str) -> str:
+        return setup_inputs.recorded_name(path, self._directory)
+
+    def _added_beside(self, known: list[str], history: History) -> list[str]:
+        """Return the other configuration files in the same directories that are newer than the first setup."""
+        added = []
+        for folder in {self._directory, *map(os.path.dirname, filter(setup_inputs.holds_settings, known))}:
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                for entry in itertools.islice(entries, _MAX_ENTRIES):
+                    if (
+                        setup_inputs.holds_settings(entry.name)
+                        and self._name(entry.path) not in self._saved.files
+                        and entry.is_file()
+                        and entry.stat().st_ctime_ns > (history.first_commit_ns or 0)
+                    ):
+                        added.append(entry.path)
+        return sorted(added)
+
+    def finish(self) -> tuple[list[str], bytes]:
+        """Return the changes, and the encoded inputs that are in effect from now on."""
+        now = input_recorder.finish(self._saved)
+        hidden = [setup_inputs.file_addition(self._name(path)) for path in self._hidden]
+        return self._saved.changes(now) + hidden, self._saved.after_resume(
+            now, applied=self._applies
+        ).encode()

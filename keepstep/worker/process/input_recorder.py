@@ -1,0 +1,226 @@
+"""Record the `SetupInputs` of a script, from its first line until its training starts. Must not import torch.
+
+`open` and `os.environ` are patched meanwhile, and only in a job that saves checkpoints. An audit hook would see more
+files, but could never be removed.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from types import FrameType, ModuleType
+from typing import Any
+
+from keepstep.core.state.launch import RECORD_INPUTS_VARIABLE
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.inputs.secret_values import conceal
+from keepstep.worker.process import setup_inputs
+from keepstep.worker.process.patches import Patches
+from keepstep.worker.process.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
+
+MAX_FILES = 1000
+_MAX_LISTED_NAMES = 100_000
+
+# Variables that say where and as which job a process runs. They differ in every job or on every node.
+_PLACEMENT = re.compile(
+    r"(KEEPSTEP|TORCHELASTIC|PET|SLURMD?|SRUN|SBATCH|OMPI|PMIX?|MPI|MV2|PBS|LSB|LSF|SGE|FLUX|PALS|KUBERNETES|K8S|POD"
+    r"|JOBSET|VC|RAY|SKYPILOT|AWS_BATCH|AZ_BATCH|AZUREML|NCCL|TORCH_NCCL|GLOO|UCX|XDG|SSH|TMUX|DBUS)_.*"
+    r"|((LOCAL|GLOBAL|GROUP|ROLE|NODE|CROSS|MACHINE|WORLD)_)?(RANK|WORLD_SIZE)|(LOCAL|CROSS)_SIZE|N(UM_)?NODES"
+    r"|(.*_)?(JOB_?ID|JOB_NAME|HOSTS?|HOSTNAME|NODE_?(NAME|LIST)|ADDR|SOCK(ET)?|PORT|IP|VISIBLE_DEVICES|TMPDIR)"
+    r"|JOB_COMPLETION_INDEX|HOME|USER|LOGNAME|(OLD)?PWD|(PYTHON|LD_LIBRARY_)?PATH|TE?MP|SHELL|SHLVL|TERM|COLUMNS|LINES"
+    r"|DISPLAY|_"
+)
+_FOREIGN_FILE = re.compile(
+    r"^/(proc|sys|dev)/|/((site|dist)-packages|\.?cache|[^/]*_cache|torchinductor_[^/]*)/"
+)
+_SYSTEM_FILE = re.compile(r"^/(etc|usr|var|run)/|/\.[^/]+/")
+# These read on behalf of their caller.
+_INTERMEDIARIES = re.compile(
+    r"os|posixpath|_?collections.abc|pathlib.*|codecs"
+    r"|keepstep\..*\.(patches|input_recorder|rank_environment|sandbox\.recorder)"
+)
+_SETTINGS_LIBRARIES = frozenset(
+    """click configargparse decouple dotenv draccus dynaconf environs gin hydra jsonargparse omegaconf pydantic_settings
+    simple_parsing toml typer tyro yacs""".split()  # noqa: SIM905
+)
+_PARSERS = frozenset(
+    ("json", "yaml", "toml", "tomllib", "tomli", "tomlkit", "safe_load", "OmegaConf", "exec")
+)
+
+
+class InputRecorder:
+    """Watches the reads of all threads between `start` and `finish`. Child processes are not watched."""
+
+    def __init__(self, arguments: Sequence[str], package: str = "") -> None:
+        self._arguments, self._package = list(arguments), package
+        self._directory, self._pid, self._started_ns = os.getcwd(), os.getpid(), time.time_ns()
+        self._environment = {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.items()}
+        # Native code, an import or a later part of the script may read these.
+        self._files = {
+            self._name(path): digest
+            for path, digest in setup_inputs.named_configuration(arguments, self._directory).items()
+            if path.endswith(".py") or setup_inputs.holds_settings(path)
+        }
+        self._variables: dict[str, None] = {}
+        self._listed: dict[int, str] = {}  # by id, the names that iterating over the environment has created
+        self._file_patches, self._variable_patches = Patches(), Patches()
+        self._is_watching = self._is_complete = False
+
+    def start(self) -> None:
+        """Install the patches."""
+        self._is_watching = self._is_complete = True
+        self._file_patches.function(builtins, "open", self._open)
+        self._file_patches.spread()
+        self._variable_patches.method(os._Environ, "__getitem__", self._read_variable)
+        self._variable_patches.method(os._Environ, "__iter__", self._list_variables)
+        self._file_patches.on_import({"torch._dynamo.output_graph": self._watch_compiler})
+
+    def stop(self) -> None:
+        """Remove the patches. Later calls do nothing."""
+        if not self._is_watching:
+            return
+        self._is_watching = False
+        self._file_patches.remove()
+        self._variable_patches.remove()
+        self._listed.clear()
+
+    def finish(self, saved: SetupInputs | None = None) -> SetupInputs:
+        """Stop, and return the inputs. They include the variables of `saved`, even if this setup has not read them."""
+        self.stop()
+        values = {
+            name: self._environment.get(name)
+            for name in (*self._variables, *(saved.variables if saved else ()))
+        }
+        return SetupInputs(
+            arguments=setup_inputs.conceal_arguments(self._arguments),
+            files=dict(self._files),
+            variables={name: value and conceal(name, value) for name, value in values.items()},
+            is_complete=self._is_complete,
+        )
+
+    def _reader(self) -> tuple[FrameType, str, bool]:
+        """Return the frame that reads, its top-level package, and whether it is the user's code."""
+        if os.getpid() != self._pid:
+            self.stop()
+        frame = sys._getframe(1)
+        while frame.f_back is not None and _INTERMEDIARIES.fullmatch(str(frame.f_globals.get("__name__"))):
+            frame = frame.f_back
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        is_users = (
+            package in ("__main__", self._package) or origin_of(frame.f_code.co_filename) is CodeOrigin.SCRIPT
+        )
+        return frame, package, is_users and package not in ("keepstep", "torch")
+
+    # ---- environment variables ------------------------------------------------------------------
+
+    def _watch_compiler(self, module: ModuleType) -> None:
+        if (graph := getattr(module, "OutputGraph", None)) is not None:
+            self._file_patches.method(graph, "__init__", self._before_compiling)
+
+    def _before_compiling(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
+        """torch.compile traces reads of `os.environ`, and the patches would break its graph."""
+        self._variable_patches.remove()
+        original(*args, **kwargs)
+
+    def _list_variables(self, original: Any, environment: Any) -> Iterator[str]:
+        """A copy looks up the very objects that this yields, whereas a script brings its own strings."""
+        if len(self._listed) > _MAX_LISTED_NAMES:
+            self._listed.clear()
+        for name in original(environment):
+            if len(name) > 1:  # Python shares shorter strings
+                self._listed[id(name)] = name
+            yield name
+
+    def _read_variable(self, original: Any, environment: Any, name: Any) -> Any:
+        value = None
+        try:
+            return (value := original(environment, name))
+        finally:
+            # A value that the script has set itself is no input.
+            if (
+                isinstance(name, str)
+                and id(name) not in self._listed
+                and value == self._environment.get(name)
+            ):
+                _, package, is_users = self._reader()
+                if (is_users or package in _SETTINGS_LIBRARIES) and not _PLACEMENT.fullmatch(name):
+                    self._variables[name] = None
+
+    # ---- files ----------------------------------------------------------------------------------
+
+    def _name(self, path: str) -> str:
+        return setup_inputs.recorded_name(path, self._directory)
+
+    def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
+        opened = original(file, *args, **kwargs)
+        with contextlib.suppress(
+            OSError, TypeError, ValueError
+        ):  # a descriptor, or a file that cannot be read
+            name = self._name(os.path.abspath(os.fsdecode(file)))
+            if opened.writable():
+                if name in self._files:
+                    self._files[name] = GENERATED
+            elif name not in self._files and self._is_configuration(name):
+                self._note_file(name, opened.fileno())
+        return opened
+
+    def _is_configuration(self, name: str) -> bool:
+        frame, package, is_users = self._reader()
+        path = name if os.path.isabs(name) else f"./{name}"
+        if package == "keepstep" or _FOREIGN_FILE.search(path):
+            return False
+        if name.endswith(".py"):  # many scripts log their own source
+            return (
+                is_users and "exec" in frame.f_code.co_names and name != self._name(frame.f_code.co_filename)
+            )
+        if is_users:
+            return name.endswith(CONFIGURATION_SUFFIXES) or not _PARSERS.isdisjoint(frame.f_code.co_names)
+        if package in _SETTINGS_LIBRARIES or package == "argparse":
+            return True
+        return name.endswith(CONFIGURATION_SUFFIXES) and not _SYSTEM_FILE.search(path)
+
+    def _note_file(self, name: str, descriptor: int) -> None:
+        if (len(self._files) >= MAX_FILES and not setup_inputs.holds_settings(name)) or len(
+            self._files
+        ) >= 2 * MAX_FILES:
+            if self._is_complete:
+                text = f"the setup reads over {MAX_FILES} small files: a resume will not notice changes in {name} and others"
+                print(f"keepstep: {text}", file=sys.stderr, flush=True)
+            self._is_complete = False
+        elif (digest := setup_inputs.digest_of_file(descriptor)) is not None:
+            is_new = self._started_ns <= os.fstat(descriptor).st_mtime_ns <= time.time_ns()
+            self._files[name] = GENERATED if is_new else digest
+
+
+_recorder: InputRecorder | None = None
+
+
+def begin(command: Sequence[str]) -> None:
+    """Start recording if the job saves checkpoints. Call it right before running `[python, -u, ...]`."""
+    global _recorder
+    if _recorder is None and os.environ.get(RECORD_INPUTS_VARIABLE):
+        first, *arguments = command[2:]
+        target = arguments.pop(0) if first in ("-m", "-c") else ""
+        _recorder = InputRecorder(arguments, target.partition(".")[0] if first == "-m" else "")
+        _recorder.start()
+
+
+def stop() -> None:
+    """End the recording, if there is one."""
+    if _recorder is not None:
+        _recorder.stop()
+
+
+def finish(saved: SetupInputs | None = None) -> SetupInputs:
+    """See `InputRecorder.finish`. Without a recording, only the arguments and the files that they name are known."""
+    return (_recorder or InputRecorder(sys.argv[1:])).finish(saved)
+
+
+def encoded() -> bytes:
+    """End the recording and return its result, or nothing if there is none."""
+    return b"" if _recorder is None else _recorder.finish().encode()

@@ -1,0 +1,174 @@
+"""Which inputs of a setup are recorded, and how their changes are named."""
+
+import builtins
+import io
+import json
+import os
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+
+from keepstep.worker.process import input_recorder
+from keepstep.worker.process.input_recorder import InputRecorder
+from keepstep.worker.process.patches import Patches
+from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, conceal_arguments
+
+
+@pytest.fixture(autouse=True)
+def _in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def record(setup, *arguments, saved=None):
+    recorder = InputRecorder(arguments)
+    recorder.start()
+    try:
+        setup()
+    finally:
+        inputs = recorder.finish(saved)
+    return SetupInputs.decode(inputs.encode())
+
+
+def in_library(name, source):
+    exec(compile(source, f"/site-packages/{name}.py", "exec"), {"__name__": name, "os": os})
+
+
+def write(text, *names):
+    for name in names:
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
+
+
+def test_files_are_compared_however_they_are_read():
+    def setup():
+        json.loads(Path("a.json").read_text())
+        with open("b.toml", "rb") as first, open("no-suffix") as second:
+            assert tomllib.load(first) and yaml.safe_load(second)
+        in_library("omegaconf", "import io; io.open('c.yaml').close()")
+
+    names = ("unread.yaml", "a.json", "b.toml", "no-suffix", "c.yaml")
+    write("1", *names)
+    write("a = 1", "b.toml")
+    saved = record(setup, "--config=./unread.yaml")
+    assert not saved.changes(record(setup, "--config=./unread.yaml"))
+    write("2", *names)
+    write("a = 2", "b.toml")
+    assert saved.changes(record(setup, "--config=./unread.yaml")) == [
+        f"the file {name} has changed" for name in names
+    ]
+
+
+def test_outputs_and_files_of_libraries_are_no_inputs():
+    def setup():
+        write(os.urandom(8).hex(), "dumped.yaml")
+        for path in (Path("dumped.yaml"), *Path().glob("state.json")):
+            path.read_text()
+        in_library("tracker", "open('.tracker/own.yaml').close(); open('hub_cache/config.json').close()")
+
+    names = (".tracker/own.yaml", "hub_cache/config.json", "results.json")
+    write("1", *names)
+    saved = record(setup, "results.json")
+    for text in "23":
+        write(text, *names, "state.json")
+        now = record(setup, "results.json")
+        assert not saved.changes(now)
+        saved = saved.after_resume(now, applied=True)
+
+
+def test_added_and_removed_files_are_named_unless_they_have_moved():
+    def setup():
+        return [path.read_text() for path in Path().glob("*.yaml")]
+
+    write("1", "a.yaml")
+    saved = record(setup)
+    os.rename("a.yaml", "b.yaml")
+    assert not saved.changes(record(setup))
+    write("2", "b.yaml")
+    assert saved.changes(record(setup)) == ["the file a.yaml is no longer read", "the file b.yaml is new"]
+
+
+def test_only_variables_that_the_script_asks_for_are_recorded(monkeypatch):
+    def setup():
+        assert dict(os.environ) == os.environ.copy() == {**os.environ} == dict(os.environ.items())
+        monkeypatch.setenv("OWN", "1")
+        in_library("tracker", "os.getenv('TRACKER_SESSION')")
+        in_library("omegaconf", "os.getenv('INTERPOLATED')")
+        return [
+            os.getenv(name) for name in ("LORA_RANK", "RANK", "SLURM_JOB_ID", "OWN")
+        ], "DEBUG_RUN" in os.environ
+
+    monkeypatch.setenv("LORA_RANK", "8")
+    assert record(setup).variables == {"INTERPOLATED": None, "LORA_RANK": "8", "DEBUG_RUN": None}
+
+
+def test_ignored_change_is_named_until_it_is_applied(monkeypatch):
+    saved = record(lambda: os.getenv("DECAY"))
+    monkeypatch.setenv("DECAY", "0.5")
+    now = record(lambda: None, saved=saved)
+    assert saved.after_resume(now, applied=False).changes(now) == [
+        "the environment variable DECAY was not set and is `0.5`"
+    ]
+    assert not saved.after_resume(now, applied=True).changes(now)
+
+
+def test_secrets_are_compared_but_not_kept(monkeypatch):
+    def job(secret):
+        variables = {"HF_TOKEN": secret, "DB": f"pg://me:{secret}@db", "EXTRA": f'{{"password": "{secret}"}}'}
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        arguments = (
+            f"hub.token={secret}",
+            "--api-key",
+            f"{secret}=x",
+            f"--db-pass={secret}",
+            "--max-tokens",
+            "5",
+        )
+        return record(lambda: [os.getenv(name) for name in variables], *arguments)
+
+    saved = job("hunter2")
+    changes = saved.changes(job("hunter3"))
+    assert len(changes) == 4 and "hunter" not in f"{saved}{changes}" and not saved.changes(job("hunter2"))
+    assert saved.arguments[-1] == "5" and conceal_arguments(saved.arguments) == saved.arguments
+
+
+def test_each_changed_argument_is_named_with_its_option():
+    assert argument_changes(["--lr", "1", "-a", "--old", "-b"], ["--lr", "-2", "-a", "-b", "--new=1"]) == [
+        "the arguments had `--lr 1` and have `--lr -2`",
+        "the arguments no longer have `--old`",
+        "the arguments now have `--new=1`",
+    ]
+
+
+def test_limit_on_files_is_reported_and_spares_settings(monkeypatch, capsys):
+    monkeypatch.setattr(input_recorder, "MAX_FILES", 2)
+    write("1", *(names := ["1.json", "2.json", "3.json", "4.json", "run.yaml"]))
+    assert list(record(lambda: [Path(name).read_text() for name in names]).files) == [*names[:2], "run.yaml"]
+    assert capsys.readouterr().err.count("will not notice") == 1
+
+
+def test_no_patch_remains_even_below_a_later_one():
+    def functions():
+        return list(map(id, (builtins.open, io.open, os._Environ.__getitem__, os._Environ.__iter__)))
+
+    before, later = functions(), Patches()
+    record(
+        lambda: (later.function(builtins, "open", lambda original, *args: original(*args)), later.spread())
+    )
+    later.remove()
+    assert functions() == before
+
+
+@pytest.mark.slow
+def test_compiled_function_that_reads_a_variable_keeps_its_one_graph():
+    graphs = []
+
+    def scale(tensor):
+        return tensor * float(os.environ.get("SCALE", "2"))
+
+    compiled = torch.compile(scale, fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
+    record(lambda: (torch.compiler.reset(), compiled(torch.ones(1))))
+    assert compiled(torch.ones(1)) == 2 and len(graphs) == 1
