@@ -15,14 +15,13 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.snapshot.bulk import Bulk
 from keepstep.transparent.snapshot.comparison import ADOPTED, Pair, alike, pairs, paths, routes
 from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
 from keepstep.transparent.snapshot.nodes import HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.sharing import share_values
-from keepstep.transparent.snapshot.storages import StorageStore
 
 _SHARED = ("local", "class", "code")  # one of this process's objects may stand for several of these
 
@@ -143,15 +142,14 @@ class Builder:
         built: The object of each node.
     """
 
-    def __init__(
-        self, matching: Matching, storages: StorageStore, bulk: Bulk, script_globals: dict[str, Any] | None
-    ) -> None:
-        self.image, self.storages, self.bulk = matching.image, storages, bulk
+    def __init__(self, matching: Matching, capture: CaptureContext) -> None:
+        self.image, self.storages, self.bulk = matching.image, capture.storages, capture.bulk
+        self.array_tensors = capture.array_tensors
         self.is_established: Callable[[HeapNode], bool] = matching.is_established
         self.is_first_fill = True
         self.built: dict[int, Any] = {}
         self._table = matching.image.table
-        self._script_globals = script_globals
+        self._script_globals = capture.script_globals
         self._own = dict(
             zip(matching.own.table, cpython.objects_at(array("Q", matching.own.table)), strict=True)
         )

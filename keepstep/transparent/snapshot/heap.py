@@ -380,7 +380,7 @@ class Heap:
             matching = self._matching(image)
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
-        builder = Builder(matching, self._storages, walker.capture.bulk, walker.capture.script_globals)
+        builder = Builder(matching, walker.capture)
         roots = builder.build().values
         _restore_held(builder, matching.own)
         if not self._isolated:

@@ -52,11 +52,15 @@ def _base(array: Any) -> Any:
     return chain[0] if is_direct or not arrays else arrays[-1]
 
 
-def _byte_tensor(array: Any) -> Any:
-    memory: Any = _BYTES.from_address(_address(array))
-    memory.owner = array
-    torch = sys.modules["torch"]
-    return torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
+def _byte_tensor(array: Any, known: dict[int, Any]) -> Any:
+    """Return the one tensor over an array's memory. With another, its storage would count as new."""
+    tensor = known.get(id(array))
+    if tensor is None or (tensor.data_ptr(), tensor.nbytes) != (_address(array), array.nbytes):
+        memory: Any = _BYTES.from_address(_address(array))
+        memory.owner = array
+        torch = sys.modules["torch"]
+        tensor = known[id(array)] = torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
+    return tensor
 
 
 def _mapped_owner(base: Any) -> Any:
@@ -117,9 +121,7 @@ class Arrays(ObjectKind):
             and _is_dense(array)
             and not capture.isolated
         ):
-            tensor = capture.array_tensors.get(id(obj))
-            if tensor is None or (tensor.data_ptr(), tensor.nbytes) != (_address(array), array.nbytes):
-                tensor = capture.array_tensors[id(obj)] = _byte_tensor(obj)
+            tensor = _byte_tensor(obj, capture.array_tensors)
             form = "stored"
             if capture.with_storages:
                 details = capture.storages.describe(tensor.untyped_storage(), tensor)
@@ -199,7 +201,7 @@ class Arrays(ObjectKind):
                 items = self._items(id(obj), node, restore)
                 array[...] = numpy.fromiter(items, object, len(items)).reshape(shape)
         elif form == "stored" and restore.is_first_fill:
-            storage = _byte_tensor(obj).untyped_storage()
+            storage = _byte_tensor(obj, restore.array_tensors).untyped_storage()
             if restore.storages.materialize(node.meta[4], storage) is not storage:
                 raise ValueError("the array's bytes were not restored in place")
         if not writeable and not restore.is_first_fill:

@@ -126,6 +126,7 @@ class RestoreContext(Protocol):
     bulk: Bulk
     is_first_fill: bool
     built: dict[int, Any]
+    array_tensors: dict[int, Any]
 
     def value(self, child: Any) -> Any:
         """Return the object for a child of a node. A mutable one may still be empty."""
