@@ -55,6 +55,7 @@ nav:
       - guides/spares.md
       - guides/sharded-models.md
       - guides/checkpoints.md
+      - guides/resuming-with-changes.md
       - guides/trackers.md
       - guides/gpus.md
   - Operate a job:

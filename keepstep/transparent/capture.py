@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import json
 import sys
 import traceback
 from collections import Counter
@@ -18,6 +19,8 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
+from keepstep.transparent.snapshot.image import without_data
+from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 from keepstep.worker.process import input_recorder
@@ -154,8 +157,9 @@ class ScriptState:
 class RouteTracker:
     """Builds a live rank's records, and keeps the waypoints that a warm-up would need."""
 
-    def __init__(self, collectives: Collectives) -> None:
+    def __init__(self, collectives: Collectives, *, keeps_first_heaps: bool = False) -> None:
         self._collectives = collectives
+        self._keeps_first_heaps = keeps_first_heaps
         self._route = WarmupRoute()
         self._previous: CommitState | None = None  # None if it cannot be restored
         self._unreachable: dict[str, Problem] = {}  # by site
@@ -178,11 +182,15 @@ class RouteTracker:
                 setup_results=results,
                 files=files,
                 inputs=input_recorder.encoded(),
+                sources=json.dumps(source_checksums()).encode(),
                 sites=(state.site,),
                 native=captured.native,
             )
         elif new_site or (captured.native - route.native and self._can_add_waypoint()):
             route = self._with_waypoint(captured, new_site=new_site)
+        if new_site and self._keeps_first_heaps and state.heap:
+            heaps = {**route.first_heaps, state.site: without_data(state.heap)}
+            route = dataclasses.replace(route, first_heaps=heaps)
         problems = captured.problems
         if unbuildable := captured.native - route.native:
             problems += (_unbuildable(min(unbuildable), len(route.waypoints)),)

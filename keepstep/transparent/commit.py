@@ -128,7 +128,7 @@ class CommitCoordinator:
         self._progress = progress
         self._reports = ReportWriter(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
-        self._routes = RouteTracker(script.collectives)
+        self._routes = RouteTracker(script.collectives, keeps_first_heaps=session.checkpoints.enabled)
         self._uses_barriers = True
         self._is_paused = False  # the last commit point had no capture, because the job is unprotected
         self._backoff = CaptureBackoff(session)

@@ -10,7 +10,7 @@ import hmac
 import json
 import struct
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, chain, pairwise
 from typing import Any, cast
@@ -64,16 +64,20 @@ class WarmupRoute:
         setup_results: The results of the collectives before the first commit point.
         files: Which files the job had created by then, for the sandbox.
         inputs: The encoded `SetupInputs` that are in effect, if the job saves checkpoints.
+        sources: `source_checksums` at that commit point, as JSON.
         sites: All sites so far.
         native: The most process-local objects of each type in any snapshot since the last new site.
+        first_heaps: The heap at the first commit point of each site, for a resume with changes. Empty without checkpoints.
     """
 
     setup_results: bytes = b""
     files: bytes = b""
+    sources: bytes = b"{}"
     inputs: bytes = b""
     waypoints: tuple[Waypoint, ...] = ()
     sites: tuple[str, ...] = ()
     native: Counter[str] = field(default_factory=Counter)
+    first_heaps: Mapping[str, tuple[bytes, ...]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +115,10 @@ class RecordCodec:
                 [_pack_state(one.start, pages), pages.add(one.results), one.leads_to]
                 for one in route.waypoints
             ],
+            "sources": pages.add(route.sources),
             "sites": route.sites,
             "native_by_name": route.native,
+            "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             "sizes": [len(page) for page in pages.pages],
         }
         contents["groups"] = groups = self._group(pages.pages)
@@ -182,9 +188,14 @@ class RecordCodec:
             setup_results=pages[contents["setup"]],
             files=pages[contents["files"]],
             inputs=pages[contents["inputs"]] if "inputs" in contents else b"",
+            sources=pages[contents["sources"]] if "sources" in contents else b"{}",
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
             native=Counter(contents.get("native_by_name", {})),
+            first_heaps={
+                site: tuple(pages[number] for number in heap)
+                for site, heap in contents.get("first_heaps", {}).items()
+            },
         )
         return CommitRecord(_unpack_state(contents["state"], pages), route, self._journal(data, at))
 

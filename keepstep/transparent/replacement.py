@@ -7,12 +7,14 @@ replica, or has them rebuilt from the rank's mirror.
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Callable
 from typing import NoReturn
 
 from torch.optim import Optimizer
 
 from keepstep.core.events import RestoreFailed
+from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
@@ -25,6 +27,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.tensors.rebuild import exceeds_replica
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace
@@ -85,7 +88,13 @@ class Replacement:
                 return self._warm_up.continue_towards(point, record)
             return self._take_over(point, record)
         except RestoreError as error:
-            self.fail(str(error))
+            self.fail("; ".join(filter(None, (str(error), self._edited_sources()))))
+
+    def _edited_sources(self) -> str | None:
+        """Return which files differ from those that the other ranks run."""
+        theirs = json.loads(self._newest.route.sources)
+        edited = [path for path, own in source_checksums().items() if theirs.get(path, own) != own]
+        return f"{list_names(edited)} was edited while the job ran" if edited else None
 
     def _is_near(self, record: CommitRecord) -> bool:
         """Return whether going further might pass the record before `record`, which the plan may name instead."""
@@ -115,7 +124,7 @@ class Replacement:
         for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, record.state)
-        self._inexact_reason = restored.inexact_reason
+        self._inexact_reason = "; ".join(filter(None, (restored.inexact_reason, self._edited_sources())))
         self._script.collectives.go_live()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keepstep.transparent import preparation, sandbox
-from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot import Image, decode
@@ -33,6 +33,7 @@ class WarmUp:
     """The progress of one warm-up. At each commit point, call `arrive`, and then `restore` or `continue_towards`."""
 
     def __init__(self, script: ScriptState) -> None:
+        self.waypoint: Waypoint | None = None  # at which the running segment began
         self._script = script
         self._step = -1  # the commit point of the original run at which the script seems to be
         self._site = ""
@@ -41,11 +42,13 @@ class WarmUp:
         self._image: tuple[CommitState, Image] | None = None
         self._obstacles: tuple[Image, list[str]] | None = None  # of this commit point
 
-    def arrive(self, point: CommitPoint) -> None:
+    def arrive(self, point: CommitPoint) -> Captured:
         """Capture this process's own state, which a restore is matched against."""
         self._step, self._obstacles = self._step + 1, None
         preparation.publish_compiler_settings()
-        self._site = self._script.capture(point, self._step).state.site
+        captured = self._script.capture(point, self._step)
+        self._site = captured.state.site
+        return captured
 
     def obstacles(self, state: CommitState) -> list[str]:
         """Return why `state` cannot be restored at this commit point."""
@@ -76,7 +79,7 @@ class WarmUp:
         Raises:
             RestoreError: If the script does not seem to get any closer to `record`.
         """
-        waypoint = self.next_waypoint(record)
+        waypoint = self.waypoint = self.next_waypoint(record)
         if waypoint is None or waypoint.start.step in self._visited:
             self._steps_without_waypoint += 1
             if self._steps_without_waypoint > MAX_STEPS_WITHOUT_WAYPOINT:

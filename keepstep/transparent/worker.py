@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.core.events import CensusTaken, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
@@ -43,6 +44,11 @@ from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
 from keepstep.worker.tensors.device_budget import budget_of
 
+_NO_PROGRESS = (
+    "warning: the script has ended without training a step after the resume. Its start time and its limits are "
+    f"those of the saved run, unless you pass {CHANGES_FLAG}"
+)
+
 
 class TransparentWorker:
     """This process as a rank or as a replacement. The constructor blocks until it has a rank."""
@@ -67,6 +73,7 @@ class TransparentWorker:
             collectives.stop_logging()
         fresh = generation is not None and generation.fresh
         stored = start.take()
+        self._resumed_step = None if stored is None or stored.with_changes else stored.header.step
         if stored is None and session.checkpoints.to_load is not None:
             reject_other_mode(session, self._rank)
         if generation is not None and fresh:
@@ -210,4 +217,6 @@ class TransparentWorker:
         if self._replacement is not None:
             self._replacement.fail(sandbox.why_no_step(), retry=not succeeded)
         if succeeded:
+            if self._rank == 0 and self._session.segment.step == self._resumed_step:
+                self._session.log(_NO_PROGRESS)
             self._commits.finish()

@@ -23,6 +23,7 @@ from tests.transparent.harness import (
     run_protected,
 )
 from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.test_changes import check_resumes_after_changes
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -146,6 +147,12 @@ def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
     assert second.announcements[0].step == 8, first.describe()
     assert "saved step" in second.console, second.describe()
     assert_continues(baseline, first, second)
+
+
+def test_fsdp_resumes_after_changes(tmp_path: Path) -> None:
+    check_resumes_after_changes(
+        tmp_path, JobDescription("months.py", ["fsdp", "--device", "cuda"], baseline="keepstep")
+    )
 
 
 def test_ranks_restart_from_prestarted_processes(stub: Lane, tmp_path: Path) -> None:

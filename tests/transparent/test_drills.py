@@ -32,6 +32,7 @@ JOBS = [
     JobDescription("lightning_sharded.py", preload=LIGHTNING, options=MIRROR),
     JobDescription("lightning_trainer.py", ["--workers"], preload=LIGHTNING),
     JobDescription("mesh_only.py", options=MIRROR),
+    JobDescription("months.py", ["ddp", "--steps", "40"]),
     JobDescription("nano.py"),
     OWN_FILES,
     JobDescription("phases.py"),

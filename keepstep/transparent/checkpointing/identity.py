@@ -6,22 +6,26 @@ torch.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import functools
 import hashlib
 import os
 import platform
 import sys
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
+from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.launch import Invocation
 from keepstep.worker.process import setup_inputs
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
-ARGUMENTS, VERSIONS = "arguments", "versions"  # the kinds of changes that the user can accept
+# The kinds of changes that the user can accept. The variable cannot accept CODE.
+ARGUMENTS, VERSIONS, CODE = "arguments", "versions", "code"
 
 _MAX_LISTED = 5
 
@@ -32,6 +36,7 @@ class IdentityChange:
 
     text: str
     kind: str = ""
+    library: str | None = None  # whose version differs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +46,7 @@ class ScriptIdentity:
     Attributes:
         entry: The script's file name, or the `-m` or `-c` option.
         sources: Digests of the user's modules. A path inside the script's directory is relative to it.
+        texts: The path in `sources` and the compressed text of each of those modules, by its name.
         configuration: Digests of the configuration files that the arguments name.
         libraries: The version of each imported library that has one.
         devices: How ranks map to GPUs, if the script uses any. A snapshot holds device indices.
@@ -59,6 +65,7 @@ class ScriptIdentity:
     devices: str = ""
     hardware: str = ""
     inputs: str = ""
+    texts: dict[str, list[str]] = field(default_factory=dict)
 
 
 class IdentityObserver:
@@ -75,6 +82,7 @@ class IdentityObserver:
         self._configuration = setup_inputs.named_configuration(arguments, self._directory)
         self._sources: dict[str, str] = {}
         self._libraries: dict[str, str] = {}
+        self._texts: dict[str, list[str]] = {}
         self._seen: set[str] = set()
 
     def note_modules(self, is_users: Callable[[object], bool]) -> None:
@@ -86,8 +94,11 @@ class IdentityObserver:
             variables = object.__getattribute__(module, "__dict__")  # a lazy module must not load
             path = variables.get("__file__")
             if is_users(module):
-                if isinstance(path, str) and (digest := _digest(path := os.path.realpath(path))):
-                    self._sources.setdefault(path.removeprefix(self._root + os.sep), digest)
+                if isinstance(path, str) and (text := _read(path := os.path.realpath(path))) is not None:
+                    path = path.removeprefix(self._root + os.sep)
+                    self._sources.setdefault(path, _digest(text))
+                    packed = base64.b64encode(zlib.compress(text, 1)).decode()
+                    self._texts.setdefault(variables.get("__name__", name), [path, packed])
             elif version := _version(name, variables):
                 self._libraries[name] = version
 
@@ -105,13 +116,48 @@ class IdentityObserver:
             devices=_devices() if _uses_gpu() else "",
             hardware=_hardware(),
             inputs=inputs.decode(),
+            texts=dict(self._texts),
         )
 
     def changes(self, saved: ScriptIdentity, *, with_changes: bool = False) -> list[IdentityChange]:
         """Return the differences from `saved` that the user has not accepted. Libraries count once imported."""
-        accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {""}
-        accepted |= {ARGUMENTS} if with_changes else set()
+        accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {"", CODE}
+        accepted |= {ARGUMENTS, VERSIONS, CODE} if with_changes else set()
         return [change for change in self._all_changes(saved) if change.kind not in accepted]
+
+    def edits(self, saved: ScriptIdentity) -> dict[str, SourceEdit]:
+        """Return the modules whose text has changed and still compiles, by name."""
+        changed, found = self._changed_sources(saved), {}
+        for module, (name, packed) in saved.texts.items():
+            if name in changed:
+                with contextlib.suppress(SyntaxError, ValueError, RecursionError):
+                    found[module] = _edit(os.path.join(self._root, name), packed, changed[name] or b"")
+        return found
+
+    def version_changes(self, saved: ScriptIdentity) -> list[IdentityChange]:
+        """Return the differences in the versions of Python and the libraries, also those that are accepted."""
+        return [change for change in self._all_changes(saved) if change.kind == VERSIONS]
+
+    def _changed_sources(self, saved: ScriptIdentity) -> dict[str, bytes | None]:
+        """Return the text of each changed file. A missing one outside the script's directory was generated."""
+        texts = {name: _read(os.path.join(self._root, name)) for name in saved.sources}
+        return {
+            name: text
+            for name, text in texts.items()
+            if (not os.path.isabs(name) if text is None else _digest(text) != saved.sources[name])
+        }
+
+    def _source_changes(self, saved: ScriptIdentity) -> Iterator[IdentityChange]:
+        changed = self._changed_sources(saved)
+        edits = {edit.path: edit for edit in self.edits(saved).values()} if changed else {}
+        for name, text in changed.items():
+            path = os.path.join(self._root, name)
+            difference = f"{path} is missing" if text is None else f"{path} has changed"
+            if path not in edits:
+                why = "does not compile" if saved.texts else "the checkpoint does not hold its old text"
+                yield IdentityChange(f"{difference}, and {why}")
+            elif not edits[path].is_cosmetic:
+                yield IdentityChange(difference, CODE)
 
     def named_file_changes(self, saved: ScriptIdentity) -> list[str]:
         """Describe the edited configuration files that the arguments name, whether or not the setup reads them."""
@@ -134,10 +180,7 @@ class IdentityObserver:
         if saved.entry != self._entry:
             yield IdentityChange(f"the script was {saved.entry[:200]} and is {self._entry[:200]}")
             return
-        for name, digest in saved.sources.items():
-            path = os.path.join(self._root, name)
-            if (now := _digest(path)) != digest and (now or not os.path.isabs(name)):  # else it was generated
-                yield IdentityChange(f"{path} has changed" if now else f"{path} is missing")
+        yield from self._source_changes(saved)
         for text in setup_inputs.argument_changes(saved.arguments, self._arguments) + self.named_file_changes(
             saved
         ):
@@ -145,7 +188,7 @@ class IdentityObserver:
         for name, version in saved.libraries.items():
             # The header's format decides which releases of Keepstep can read a snapshot.
             if name != "keepstep" and self._libraries.get(name, version) != version:
-                yield IdentityChange(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
+                yield IdentityChange(f"{name} was {version} and is {self._libraries[name]}", VERSIONS, name)
 
 
 def explain(changes: list[IdentityChange]) -> str:
@@ -154,8 +197,9 @@ def explain(changes: list[IdentityChange]) -> str:
     text = "; ".join(change.text for change in changes[:_MAX_LISTED]) + more
     text = f"its snapshots belong to another program: {text}. Undo that to resume"
     if all(change.kind for change in changes):
+        text += f", or pass {CHANGES_FLAG} to apply the changes"
+    if all(change.kind in (ARGUMENTS, VERSIONS) for change in changes):
         kinds = ",".join(sorted({change.kind for change in changes}))
-        text += f", or pass {CHANGES_FLAG} to apply the changes" if kinds == ARGUMENTS else ""
         text += f", or set {DESPITE_VARIABLE}={kinds} to continue with the saved values of all variables"
     return text
 
@@ -166,13 +210,22 @@ def hardware_change(saved: ScriptIdentity) -> str:
     return "" if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
 
 
-def _digest(path: str) -> str:
-    """Return the digest of a regular file, or an empty string."""
+def _read(path: str) -> bytes | None:
+    """Return the contents of a regular file."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path):
             with open(path, "rb") as file:
-                return hashlib.file_digest(file, "sha256").hexdigest()[:32]
-    return ""
+                return file.read()
+    return None
+
+
+def _digest(text: bytes) -> str:
+    return hashlib.sha256(text).hexdigest()[:32]
+
+
+@functools.cache
+def _edit(path: str, packed: str, new: bytes) -> SourceEdit:
+    return SourceEdit(path, zlib.decompress(base64.b64decode(packed)), new)
 
 
 def _version(name: str, variables: Mapping[str, object]) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import json
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -10,12 +12,15 @@ from torch.optim import Optimizer
 
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
+from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.changes.adaptation import RecordAdaptation
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.contents import StoredTensors
+from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
@@ -24,11 +29,22 @@ from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
-from keepstep.transparent.snapshot import is_user_module
+from keepstep.transparent.snapshot import decode, is_user_module
+from keepstep.transparent.snapshot.image import without_data
+from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.tensors import serialization
+
+_SETUP_FAILED = (
+    "the changed script has raised {!r:.500} in its setup, where collectives have the saved run's results. "
+    "The model's parameters must not change"
+)
+_CANNOT_MERGE = (
+    "it was saved by a release that cannot merge changes ({}). Undo them, resume until a new checkpoint is saved, "
+    f"and then use {CHANGES_FLAG}"
+)
 
 
 def reject_other_mode(session: TransparentSession, rank: int) -> NoReturn:
@@ -64,9 +80,21 @@ class Resumption:
         self._warm_up = WarmUp(script)
         self._mirror: MirrorSource | None = None
         self._inexact_reasons = list(stored.header.doubts)
-        self._check_identity()
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         self._record = CommitRecord(record.state, dataclasses.replace(record.route, files=stored.history))
+        self._first_heaps: dict[str, tuple[bytes, ...]] = {}
+        self._old_settings = contextlib.ExitStack()
+        self._check_identity()
+        edits = observer.edits(stored.header.identity)
+        merges = session.checkpoints.applies_changes or not all(edit.is_cosmetic for edit in edits.values())
+        self._adaptation: RecordAdaptation | None = None
+        if edits or (merges and record.route.first_heaps):
+            self._adaptation = RecordAdaptation(
+                self._record, edits, script.tensors.constant_row, merges=merges
+            )
+            script.collectives.rename_results(self._adaptation.results)
+        if merges and observer.changes(stored.header.identity):  # a restart would fail in the same way
+            session.checkpoints.on_warm_up_error = lambda error: self._reject(_SETUP_FAILED.format(error))
         script.tensors.learn_replicas(record.state.tensors)
         script.collectives.load_results(record.route.setup_results)
 
@@ -80,7 +108,11 @@ class Resumption:
         """Continue the warm-up, or end it. Returns None if the script must apply its update as usual."""
         self._check_identity()
         try:
-            self._warm_up.arrive(point)
+            captured = self._warm_up.arrive(point)
+            self._first_heaps.setdefault(captured.state.site, without_data(captured.state.heap))
+            if self._adaptation is not None:
+                self._adaptation.arrive(point, captured, self._warm_up.waypoint)
+                self._record = self._adaptation.record
             if self._warm_up.obstacles(self._record.state):
                 return self._warm_up.continue_towards(point, self._record)
             restored = self._restore(point)
@@ -89,9 +121,11 @@ class Resumption:
             if isinstance(cause, CheckpointError):
                 self._session.checkpoints.reject(str(cause), damaged=isinstance(cause, DamagedError))
             self._reject(f"its snapshot cannot be restored: {error}")
-        self._connect()
+        self._connect(*self._settle_changes(point.optimizer))
         if not restored.update_due:
             self._resume(point.optimizer)
+        elif self._adaptation is not None:
+            self._old_settings = self._adaptation.use_old_settings(point.optimizer)
         return restored
 
     def after_update(self, optimizer: Optimizer) -> None:
@@ -100,13 +134,17 @@ class Resumption:
         assert self._mirror is not None
         tensors.after_update(optimizer)
         self._inexact_reasons.append(self._mirror.verify(tensors.mirrored_optimizers()))
+        self._old_settings.close()
         self._resume(optimizer)
 
     def _check_identity(self) -> None:
         self._observer.note_modules(is_user_module)
-        if changes := self._observer.changes(
-            self._stored.header.identity, with_changes=self._stored.with_changes
-        ):
+        changes = self._observer.changes(self._stored.header.identity, with_changes=self._stored.with_changes)
+        if any(change.library for change in changes):
+            states = [self._record.state, *(waypoint.start for waypoint in self._record.route.waypoints)]
+            held = held_libraries(decode(state.heap) for state in states)
+            changes = [change for change in changes if change.library in (None, *held)]
+        if changes:
             self._reject(identity.explain(changes))
 
     def _reject(self, reason: str) -> NoReturn:
@@ -142,20 +180,35 @@ class Resumption:
         self._on_restored(self._record, optimizer)
         self._recovery.start()
 
-    def _compare_inputs(self) -> list[str]:
-        """Name the setup's changed inputs, and put those that are in effect into the record."""
+    def _settle_changes(self, optimizer: Optimizer) -> tuple[list[str], list[str]]:
+        """Complete the record for this run. Returns the changes that have taken effect, and those that have not."""
+        session, saved = self._session, self._stored.header.identity
         changes, inputs = self._stored.inputs.finish()
-        self._record = dataclasses.replace(
-            self._record, route=dataclasses.replace(self._record.route, inputs=inputs)
+        changes += self._observer.named_file_changes(saved)
+        applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
+        if self._adaptation is not None:
+            self._script.collectives.rename_results(None)
+            self._record, (merged, kept) = self._adaptation.finish(), self._adaptation.changes(optimizer)
+            applied, ignored = applied + merged, ignored + kept
+        elif applied:
+            self._reject(_CANNOT_MERGE.format(applied[0]))
+        # Release 0.2.0 kept none. Those of an unchanged script's warm-up stand in.
+        first_heaps = self._record.route.first_heaps or ({} if changes else self._first_heaps)
+        route = dataclasses.replace(
+            self._record.route,
+            inputs=inputs,
+            sources=json.dumps(source_checksums()).encode(),
+            first_heaps=first_heaps,
         )
-        return changes + self._observer.named_file_changes(self._stored.header.identity)
+        self._record = dataclasses.replace(self._record, route=route)
+        if (upgrades := self._observer.version_changes(saved)) and self._stored.header.rank == 0:
+            session.log(f"resuming with other versions: {'; '.join(change.text for change in upgrades)}")
+        return applied, ignored
 
-    def _connect(self) -> None:
+    def _connect(self, applied: list[str], ignored: list[str]) -> None:
         """Connect the script's groups as in a recovery in which every log is empty."""
         session, collectives, header = self._session, self._script.collectives, self._stored.header
         assert self._generation is not None
-        changes = self._compare_inputs()
-        applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         collectives.go_live()
         try:
             collectives.connect(self._generation)

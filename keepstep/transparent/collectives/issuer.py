@@ -37,6 +37,7 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process import error_classifier
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -420,7 +421,10 @@ class Issuer:
         recorded = self._results.lookup(key)
         if recorded is not None and len(recorded) == call.output_bytes:
             buffer = torch.frombuffer(recorded, dtype=torch.uint8).clone()  # the copy is aligned
-            adopt_all(call.outputs, Scratch.over(buffer, call.output_shapes).tensors)
+            saved, renaming = Scratch.over(buffer, call.output_shapes).tensors, self._results.renaming
+            if renaming is not None and call.is_source and not torch.equal(call.outputs[0].cpu(), saved[0]):
+                renaming.overridden.append(at_script_line("a broadcast"))
+            adopt_all(call.outputs, saved)
         elif not call.is_sparse:
             with torch.inference_mode():  # allows writing to any tensor, and `.data` hides that from autograd
                 plain = call.arguments([one.data for one in call.outputs], [one.data for one in call.inputs])

@@ -15,6 +15,7 @@ import json
 import os
 import sys
 import zlib
+from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from types import FrameType
@@ -67,6 +68,43 @@ class _Site:
     omitted: set[_Target] = field(default_factory=set)
 
 
+class ResultRenaming:
+    """Gives a checkpoint's results the keys of an edited script, as its warm-up asks for them.
+
+    Args:
+        old_line: Returns the line that a frame's call had before the edit, or None if the call is new.
+
+    Attributes:
+        unknown: The locations of new collectives.
+        overridden: Those of the broadcasts for which this rank had another value than the saved one.
+    """
+
+    def __init__(self, old_line: Callable[[FrameType], int | None]) -> None:
+        self.unknown: list[str] = []
+        self.overridden: list[str] = []
+        self._old_line = old_line
+        self.begin_segment({})
+
+    def begin_segment(self, loaded: dict[str, memoryview]) -> None:
+        """Move the results out of `loaded`. Each returns there under its new key."""
+        self._saved, self._loaded = dict(loaded), loaded
+        self._occurrences: Counter[Hashable] = Counter()
+        loaded.clear()
+
+    def rename(self, key: Key, operation: str, size: int) -> None:
+        """Make the result of the caller's collective available under `key`."""
+        stack = _call_stack(operation, size, self._old_line) or ()
+        self._occurrences[stack] += 1
+        if None in stack:
+            self.unknown.append(at_script_line("a collective"))
+        elif (result := self._saved.get(_digest((stack, self._occurrences[stack])))) is not None:
+            self._loaded[_digest(key)] = result
+
+    def renamed(self) -> bytes:
+        """Return the results that this segment has asked for, for `WarmupResultCache.load`."""
+        return _serialize(self._loaded)
+
+
 class WarmupResultCache:
     """The results of one segment: recorded on a live rank, and loaded in a warm-up.
 
@@ -75,6 +113,7 @@ class WarmupResultCache:
     """
 
     def __init__(self, limit_bytes: Callable[[], int]) -> None:
+        self.renaming: ResultRenaming | None = None
         self._limit_bytes = limit_bytes
         self._sites: dict[Hashable, _Site] = {}
         self._recorded: dict[Key, torch.Tensor | bytes] = {}
@@ -91,26 +130,14 @@ class WarmupResultCache:
 
     def key(self, operation: str, size: int) -> Key | None:
         """Return the key of the caller's result of `size` bytes, or None if such results are not recorded."""
-        if not size:
+        if not size or (found := _call_stack(operation, size)) is None:
             return None
-        stack: list[object] = [operation]
-        may_be_model_state = size > SMALL_BYTES
-        frame: FrameType | None = sys._getframe(1)
-        while frame is not None:
-            code = frame.f_code
-            if may_be_model_state:
-                if code.co_filename.startswith(_MODEL_FILES):
-                    return None
-                may_be_model_state = not code.co_name.endswith(_OBJECT_COLLECTIVES)
-            if origin_of(code.co_filename) is not CodeOrigin.KEEPSTEP:  # those differ in a warm-up
-                stack += (code.co_name, frame.f_lineno)
-                if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
-                    break
-            frame = frame.f_back
-        found = tuple(stack)
         site = self._sites.get(found) or self._sites.setdefault(found, _Site(found))
         site.occurrences += 1
-        return site.stack, site.occurrences
+        key = site.stack, site.occurrences
+        if self.renaming is not None:
+            self.renaming.rename(key, operation, size)
+        return key
 
     def reserve(self, key: Key, size: int, outputs: Sequence[torch.Tensor] = ()) -> bool:
         """Return whether to record the result of `key`, which the script receives in `outputs`."""
@@ -161,12 +188,7 @@ class WarmupResultCache:
             for key, result in self._recorded.copy().items()
             if key not in unneeded
         }
-        if not parts:
-            return b"", None
-        index = json.dumps({name: len(part) for name, part in parts.items()}).encode()
-        return _compress(
-            [memoryview(len(index).to_bytes(_INDEX_LENGTH_BYTES) + index), *parts.values()]
-        ), None
+        return _serialize(parts), None
 
     def _problem(self, site: _Site) -> Problem:
         reason = "a replacement needs its result, but the results of "
@@ -180,16 +202,52 @@ class WarmupResultCache:
     def load(self, data: bytes) -> None:
         """Start a new segment with the results in `data`, which a record's signature has vouched for."""
         self.clear()
-        if not data:
-            return
-        decompressor, buffer = zlib.decompressobj(), bytearray()
-        for at in range(0, len(data), _BLOCK_BYTES):
-            buffer += decompressor.decompress(memoryview(data)[at : at + _BLOCK_BYTES])
-        plain = memoryview(buffer)
-        offset = _INDEX_LENGTH_BYTES + int.from_bytes(plain[:_INDEX_LENGTH_BYTES])
-        for name, size in json.loads(bytes(plain[_INDEX_LENGTH_BYTES:offset])).items():
-            self._loaded[name] = plain[offset : offset + size]
-            offset += size
+        self._loaded = _deserialize(data)
+        if self.renaming is not None:
+            self.renaming.begin_segment(self._loaded)
+
+
+def _call_stack(
+    operation: str, size: int, line_of: Callable[[FrameType], int | None] | None = None
+) -> tuple[object, ...] | None:
+    """Return the function names and lines that lead to a collective, or None if it sends model state."""
+    stack: list[object] = [operation]
+    may_be_model_state = size > SMALL_BYTES
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        code = frame.f_code
+        if may_be_model_state:
+            if code.co_filename.startswith(_MODEL_FILES):
+                return None
+            may_be_model_state = not code.co_name.endswith(_OBJECT_COLLECTIVES)
+        if origin_of(code.co_filename) is not CodeOrigin.KEEPSTEP:  # those differ in a warm-up
+            stack += (code.co_name, frame.f_lineno if line_of is None else line_of(frame))
+            if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+                break
+        frame = frame.f_back
+    return tuple(stack)
+
+
+def _serialize(parts: dict[str, memoryview]) -> bytes:
+    if not parts:
+        return b""
+    index = json.dumps({name: len(part) for name, part in parts.items()}).encode()
+    return _compress([memoryview(len(index).to_bytes(_INDEX_LENGTH_BYTES) + index), *parts.values()])
+
+
+def _deserialize(data: bytes) -> dict[str, memoryview]:
+    parts: dict[str, memoryview] = {}
+    if not data:
+        return parts
+    decompressor, buffer = zlib.decompressobj(), bytearray()
+    for at in range(0, len(data), _BLOCK_BYTES):
+        buffer += decompressor.decompress(memoryview(data)[at : at + _BLOCK_BYTES])
+    plain = memoryview(buffer)
+    offset = _INDEX_LENGTH_BYTES + int.from_bytes(plain[:_INDEX_LENGTH_BYTES])
+    for name, size in json.loads(bytes(plain[_INDEX_LENGTH_BYTES:offset])).items():
+        parts[name] = plain[offset : offset + size]
+        offset += size
+    return parts
 
 
 def _autograd_position() -> int:

@@ -41,7 +41,7 @@ from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
 from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
 from keepstep.transparent.collectives.log import FULL, CollectiveLog
 from keepstep.transparent.collectives.prestart import PrestartRequest
-from keepstep.transparent.collectives.results import WarmupResultCache
+from keepstep.transparent.collectives.results import ResultRenaming, WarmupResultCache
 from keepstep.transparent.collectives.saves import AsyncSaves
 from keepstep.transparent.collectives.store import ScriptStore
 from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
@@ -254,6 +254,10 @@ class Collectives:
         if problem is not None:
             self._issuer.lasting_problems.setdefault("results", problem)
         return data
+
+    def rename_results(self, renaming: ResultRenaming | None) -> None:
+        """Have `renaming` find the results of later calls of `load_results`."""
+        self._results.renaming = renaming
 
     def load_results(self, data: bytes) -> None:
         """Answer the warm-up's next segment from `data`, which may be empty. Call once per segment."""

@@ -206,8 +206,8 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
             continue
         if not alike(ours, theirs):
             report(pair, None, f"<{ours.name}>", f"<{theirs.name}>")
-        elif ours.kind != theirs.kind or pack(_essence(ours)) != pack(_essence(theirs)):
-            report(pair, None, _essence(ours), _essence(theirs))
+        elif ours.kind != theirs.kind or pack(essence_of(ours)) != pack(essence_of(theirs)):
+            report(pair, None, essence_of(ours), essence_of(theirs))
         elif _is_mutable(ours) and partners.setdefault(pair.left, pair.right) != pair.right:
             report(pair, None, "<a shared object>", "<a separate object>")
         elif not (after_restore and pair.parent is None):
@@ -230,7 +230,7 @@ def _is_opaque(node: HeapNode) -> bool:
     return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
 
 
-def _essence(node: HeapNode) -> object:
+def essence_of(node: HeapNode) -> object:
     """Return the part of `meta` that is equal for equal objects."""
     if node.kind in SCOPES or node.kind in ("code", "single"):
         return None

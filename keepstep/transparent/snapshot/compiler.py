@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections import Counter
+from collections.abc import Callable
 from types import CodeType
 from typing import Any
 
@@ -149,6 +150,18 @@ class CompilerState:
         torch = sys.modules["torch"]
         is_serial = torch.get_num_threads() == 1 and not torch.cuda.is_initialized()
         return graph == _LATEST and is_steady and is_serial
+
+
+def rename_functions(
+    captured: tuple[bytes, bytes], new_place: Callable[[str, int, str], tuple[str, int, str] | None]
+) -> tuple[tuple[bytes, bytes], bool]:
+    """Return a capture for edited files, and whether each function that has dynamic sizes has a new place."""
+    functions, is_complete = [], True
+    for key, sizes in unpack(captured[0]) if captured[0] else ():
+        place = new_place(*key[:3])
+        is_complete &= place is not None or repr(_DYNAMIC) not in repr(sizes)
+        functions.append((key if place is None else (*place, key[3]), sizes))
+    return (pack(functions), captured[1]) if functions else captured, is_complete
 
 
 def _note_use(function: _Function) -> None:

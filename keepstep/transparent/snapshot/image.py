@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.nodes import HeapNode, Table, links
-from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, unpack
+from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
 
 DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
@@ -106,6 +106,23 @@ def decode(pages: Sequence[bytes]) -> Image:
         return Image(header, table, data, valid)
     except (EOFError, KeyError, TypeError, ValueError) as error:
         raise RestoreError(f"the snapshot cannot be decoded: {error!r}") from error
+
+
+def encode(image: Image) -> tuple[bytes, ...]:
+    """The inverse of `decode`."""
+    nodes = {key: pack(tuple(node)) for key, node in image.table.items()}
+    origins = {key: (origin, image.table[key].born) for key, origin in image.origins.items()}
+    return (
+        HEADER + pack(tuple(image.header)),
+        NODES + pack(nodes),
+        *image.data.values(),
+        ORIGINS + pack(origins),
+    )
+
+
+def without_data(pages: Sequence[bytes]) -> tuple[bytes, ...]:
+    """Return the pages that a comparison needs. The nodes have digests of the bulk data."""
+    return tuple(page for page in pages if page[:1] != DATA)
 
 
 def without_roots(image: Image, labels: Collection[str]) -> Image:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, type(...)})
@@ -14,6 +14,8 @@ _MIN_ADDRESS, _MAX_ADDRESS, _ALIGNMENT = 1 << 32, 1 << 48, 8
 BOXES = ("box", "large")
 #: Kinds whose `meta` names their children.
 SCOPES = ("scope", "variables")
+#: The bases of the boxes whose items are keys and values in turn.
+MAPPINGS = ("dict", "OrderedDict", "defaultdict")
 
 
 class HeapNode(NamedTuple):
@@ -106,6 +108,31 @@ def edges(node: HeapNode, table: Table) -> dict[Any, Any]:
     return labelled | node.held if node.held else labelled
 
 
+def with_edges(node: HeapNode, labelled: dict[Any, Any], held_names: Collection[str]) -> HeapNode:
+    """The inverse of `edges`. Only labels that are names or plain keys may have been added or removed."""
+    held = {name: child for name, child in labelled.items() if name in held_names}
+    own = {label: child for label, child in labelled.items() if label not in held}
+    children = list(own.values())
+    if node.kind == "box":
+        base, head = node.meta[0], 2 + len(node.meta[1])
+        if base in ("set", "frozenset"):
+            children[head:] = node.children[head:]
+        elif base in MAPPINGS:
+            del children[head:]
+            for (tag, key), child in list(own.items())[head:]:
+                if tag == "key":
+                    children += key, child
+                elif tag == "nth value":
+                    children += own.get(("nth key", key), node.children[head + 2 * key]), child
+    identities = node.identities and {
+        index: identity
+        for index, identity in node.identities.items()
+        if index < len(children) and children[index] is node.children[index]
+    }
+    meta = tuple(own) if node.kind in SCOPES else node.meta
+    return node._replace(meta=meta, children=children, held=held or None, identities=identities)
+
+
 def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
     if node.kind in SCOPES:
         return dict(zip(node.meta, node.children, strict=True))
@@ -122,7 +149,7 @@ def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
         labelled.update(
             (("key", item), True) for item in items if type(item) is not list and not _may_hold_address(item)
         )
-    elif base in ("dict", "OrderedDict", "defaultdict"):
+    elif base in MAPPINGS:
         for i, (key, value) in enumerate(zip(items[::2], items[1::2], strict=True)):
             if type(key) is list or _may_hold_address(key) or key != key:
                 labelled["nth key", i], labelled["nth value", i] = key, value

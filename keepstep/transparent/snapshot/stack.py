@@ -92,6 +92,11 @@ def _holds_autograd_nodes(container: Any, layout: InstanceLayout) -> bool:
     return kind_of(type(next(iter(items), None))) is KINDS["accumulator"]
 
 
+def site_of(places: list[tuple[str, int, int]]) -> str:
+    """Return the digest of each frame's qualified name, first line and instruction offset."""
+    return hashlib.sha256(repr(places).encode()).hexdigest()[:16]
+
+
 class Stack:
     """Reads and writes frames.
 
@@ -121,7 +126,7 @@ class Stack:
             )
             for frame in frames
         ]
-        return hashlib.sha256(repr(places).encode()).hexdigest()[:16]
+        return site_of(places)
 
     def read(
         self, frames: Sequence[FrameType], blocked: tuple[FrameType, int] | None = None

@@ -454,6 +454,16 @@ class Slots:
 
     # ---- as a replacement -----------------------------------------------------------------------
 
+    def constant_row(self, slot: int) -> StorageRow:
+        """Read a storage as one that the setup has built. A warm-up's capture does not read any."""
+        entry = self._groups[slot // _GROUP_SLOTS][slot]
+        storage, flags = entry.reference(), int(StorageFlag.INITIAL)
+        assert storage is not None
+        data = memory.view_of(storage)
+        if entry.size_bytes > PAGE_BYTES:
+            return StorageRow(slot, entry.size_bytes, flags, memory.fingerprints([data])[0], None)
+        return StorageRow(slot, entry.size_bytes, flags, "", (bytes(memory.read([data]).values[0]),))
+
     def storages(self) -> list[UntypedStorage]:
         return [storage for entry in self._entries.values() if (storage := entry.reference()) is not None]
 

@@ -212,6 +212,10 @@ class TensorState:
         """The optimizers' storages after the last update."""
         return self._served.retention.layout
 
+    def constant_row(self, slot: int) -> pages.StorageRow:
+        """Return the contents of a storage in a warm-up's last capture."""
+        return self._served.slots.constant_row(slot)
+
     def inline_bytes(self) -> int:
         """Return the size of the storages whose contents are in this package's pages."""
         return self._served.slots.inline_bytes()

@@ -106,6 +106,7 @@ class CheckpointControl:
         self._fail = fail
         self._worker = session.machine.worker
         self.emergency_saver: EmergencySaver | None = None
+        self.on_warm_up_error: Callable[[BaseException], None] = lambda error: None
         self._request: SaveCheckpoint | None = None
         self._serial = -1  # of the newest request, which the controller repeats
         self._signaled: SaveCheckpoint | None = None  # in the current barrier

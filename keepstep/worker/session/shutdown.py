@@ -118,6 +118,8 @@ class ExitHooks:
             session.log(INTERNAL)
         sys.stderr.flush()
         sys.stdout.flush()
+        if session.warming_up and not hardware:
+            session.checkpoints.on_warm_up_error(error)
         if session.warming_up or session.rank is None:
             # A failed spare is replaced without affecting training.
             session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)

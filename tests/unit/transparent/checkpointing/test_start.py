@@ -32,7 +32,9 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("train.py", "layers.py", "run.yaml", "out.json"):
         (folder / name).write_text(name)
     for name in ("train", "layers"):
-        monkeypatch.setitem(sys.modules, f"users_{name}", module(__file__=str(folder / f"{name}.py")))
+        monkeypatch.setitem(
+            sys.modules, f"users_{name}", module(__name__=name, __file__=str(folder / f"{name}.py"))
+        )
     monkeypatch.setitem(sys.modules, "some_library", module(__version__="1.0"))
     monkeypatch.setenv("WORLD_SIZE", "2")
     for name in (DESPITE_VARIABLE, SECRET_VARIABLE):
@@ -70,6 +72,21 @@ def test_source_that_is_edited_during_the_job_counts_as_it_was_imported(project:
     first = observe(project)
     (project / "layers.py").write_text("edited")
     assert changes(observe(project), first.identity()) == [f"{project}/layers.py has changed"]
+
+
+def test_only_edits_beyond_comments_need_the_flag(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    saved = observe(project).identity()
+    (project / "layers.py").write_text("'Layers.'\n(layers  # a comment\n .py)")
+    assert changes(observe(project), saved) == []
+    assert "does not hold its old text" in changes(observe(project), dataclasses.replace(saved, texts={}))[0]
+    (project / "layers.py").write_text("edited")
+    monkeypatch.setenv(DESPITE_VARIABLE, "code")
+    assert explain(observe(project).changes(saved)).endswith(
+        "pass --resume-with-changes to apply the changes"
+    )
+    assert observe(project).changes(saved, with_changes=True) == []
+    (project / "layers.py").write_text("def")
+    assert observe(project).changes(saved, with_changes=True)[0].text.endswith("does not compile")
 
 
 def test_each_change_is_named(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,389 @@
+"""The three-way merge of a snapshot: a value that the old run never changed takes the new run's value."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from typing import Any
+
+from keepstep.transparent.changes.relocation import OUTDATED
+from keepstep.transparent.changes.report import ChangeReport, is_definition, plain_value, shown
+from keepstep.transparent.changes.storages import (
+    is_module_dict,
+    is_trained,
+    model_tensors,
+    shape_of,
+    storage_of,
+)
+from keepstep.transparent.changes.versions import (
+    ABSENT,
+    HeapVersions,
+    NodeVersions,
+    has_same_meta,
+    is_member,
+    is_never_merged,
+    is_opaque,
+    is_script_root,
+    node_of,
+)
+from keepstep.transparent.snapshot.image import Image, without_roots
+from keepstep.transparent.snapshot.nodes import (
+    MAPPINGS,
+    SCOPES,
+    HeapNode,
+    edges,
+    is_address,
+    links,
+    with_edges,
+)
+from keepstep.transparent.snapshot.pools import dumps
+
+_PARAMS, _RATE, _INITIAL_RATE = ("key", "params"), ("key", "lr"), ("key", "initial_lr")
+_POSITION, _ITERABLE = ("part", 0), ("part", 4)  # of a pickled iterator
+_MIN_LISTED_TIME_S = 1e9  # a reading of the monotonic clock could be any number
+_MAX_SETUP_S = 6 * 3600
+
+Children = dict[Any, Any]  # by label
+
+
+class HeapMerge:
+    """One merge. Call `run` once.
+
+    Args:
+        precedents: None at the script's first commit point. At a later one, the warm-up has computed with untrained
+            weights. A float is then only taken if it has changed by the same factor as one of these (old, new) pairs.
+
+    Attributes:
+        numbers: The (old, new) pairs of the numbers that were taken.
+        old_groups: The saved values that were replaced in each parameter group, by its `id()` in this process.
+    """
+
+    def __init__(self, versions: HeapVersions, precedents: set[tuple[float, float]] | None) -> None:
+        self.report = ChangeReport()
+        self.numbers: set[tuple[float, float]] = set()
+        self.old_groups: dict[int, dict[str, Any]] = {}
+        self._versions, self._precedents = versions, precedents
+        self._saved, self._first, self._new = versions.saved, versions.first, versions.new
+        self._table = dict(versions.saved.table)
+        self._model = model_tensors(versions.saved.table)
+        self._model_shapes = {shape_of(self._table[key]) for key in self._model} - {None}
+        self._keys = dict(versions.saved_keys)  # in the result, by the key in the new run's image
+
+    def run(self) -> Image:
+        """Return the merged image. It is unusable if `report` has refusals."""
+        for found in self._versions.common.values():
+            self._merge_node(found)
+        saved, new, keys = self._saved, self._new, self._keys
+        origins = {
+            key: new.origins[own]
+            for own, key in keys.items()
+            if own in new.origins and (key in saved.origins or key not in saved.table)
+        }
+        taken = set(origins.values())
+        origins = {key: origin for key, origin in saved.origins.items() if origin not in taken} | origins
+        image = without_roots(Image(saved.header, self._table, saved.data | new.data, origins), ())
+        aliases = [
+            *saved.header.aliases,
+            *((keys.get(a, 0), keys.get(b, 0), i) for a, b, i in new.header.aliases),
+        ]
+        valid = tuple(alias for alias in aliases if alias[0] in image.table and alias[1] in image.table)
+        return dataclasses.replace(image, header=saved.header._replace(aliases=valid))
+
+    # ---- objects --------------------------------------------------------------------------------
+
+    def _nodes(self, found: NodeVersions) -> tuple[HeapNode, HeapNode, HeapNode]:
+        return self._saved.table[found.saved], self._first.table[found.first], self._new.table[found.new]
+
+    def _children(self, found: NodeVersions) -> tuple[Children, Children, Children]:
+        saved, first, new = self._nodes(found)
+        return edges(saved, self._saved.table), edges(first, self._first.table), edges(new, self._new.table)
+
+    def _merge_node(self, found: NodeVersions) -> None:
+        saved, first, new = nodes = self._nodes(found)
+        own, old, fresh = self._children(found)
+        if is_never_merged(saved):
+            return
+        if saved.kind in ("tensor", "stored") or storage_of(saved) is not None:
+            self._merge_tensor(found)
+        elif saved.kind == "generator":
+            # Elsewhere in its code, a slot may hold another loop's iterator.
+            if saved.meta == first.meta == new.meta and self._is_same(old, fresh, ("part", 0)):
+                self._merge_children(found)
+        elif has_same_meta(first, new) and self._are_same(old, fresh):
+            if saved.kind == "scope" and found.parent is not None and tuple(old) != tuple(fresh):
+                self._merge_children(found)
+        elif is_opaque(saved):
+            self.report.keep(self._versions.path(found), f"its saved {saved.name}")
+        elif all(map(_has_names, nodes, (own, old, fresh))) or (
+            all(node.kind in ("box", "cell", "function", "method", "reduced") for node in nodes)
+            and has_same_meta(first, new)
+            and list(own) == list(old) == list(fresh)
+            # A list of numbers that the run has shuffled must not be merged item by item.
+            and all(self._versions.is_unchanged(own[at], old[at]) for at in own if type(at) is int)
+        ):
+            self._merge_children(found)
+        else:
+            self._merge_whole(found)
+
+    def _is_same(self, old: Children, fresh: Children, label: Any) -> bool:
+        first, new = old.get(label, ABSENT), fresh.get(label, ABSENT)
+        return is_member(label) or self._versions.is_same_in_new(first, new)
+
+    def _are_same(self, old: Children, fresh: Children) -> bool:
+        return old.keys() == fresh.keys() and all(self._is_same(old, fresh, label) for label in old)
+
+    def _merge_whole(self, found: NodeVersions) -> None:
+        """Merge an object whose parts do not correspond, such as a list that has another length now."""
+        (saved, first, _), (own, old, _) = self._nodes(found), self._children(found)
+        versions, path = self._versions, self._versions.path(found)
+        if found.label == _PARAMS and any(self._table[key].kind == "tensor" for key in links(saved)):
+            self.report.refuse(f"{path} holds other parameters")
+        elif (
+            has_same_meta(saved, first)
+            and own.keys() == old.keys()
+            and all(is_member(label) or versions.is_unchanged(own[label], old[label]) for label in own)
+            and (self._precedents is None or saved.kind != "array")
+        ):
+            self._replace(found)
+        elif versions.is_from_setup(found) and not saved.name.endswith(OUTDATED):
+            self.report.keep(path, "its saved contents")
+
+    def _merge_tensor(self, found: NodeVersions) -> None:
+        """Take the constants that the setup now builds differently, unless they are part of a model."""
+        (saved, first, new), versions = self._nodes(found), self._versions
+        if (storage := storage_of(saved)) is not None:
+            if self._is_constant(found) and versions.storages.differs(storage, storage_of(new)):
+                if self._may_be_weights(found) or is_trained(storage_of(new)):
+                    # Without its peers, a rank may build other weights although nothing has changed.
+                    self.report.keep(versions.path(found), "its saved values", is_notable=True)
+                else:
+                    self._replace(found)
+        elif not has_same_meta(first, new):
+            parts = [key for key in links(saved) if self._saved.table[key].kind == "storage"]
+            if found.saved in self._model or _PARAMS in found.labels():
+                was, now = shown(self._first, [found.first]), shown(self._new, [found.new])
+                self.report.refuse(f"{versions.path(found)} was {was} and is {now}")
+            elif (
+                has_same_meta(saved, first)
+                and any(self._is_constant(versions.common.get(key)) for key in parts)
+                and not self._may_be_weights(found)
+            ):
+                self._replace(found)
+
+    def _may_be_weights(self, found: NodeVersions) -> bool:
+        """Return whether a tensor or storage is within a model, or is an item of what may be a copy of one."""
+        return any(
+            step.saved in self._model
+            or is_module_dict(node := self._saved.table[step.saved])
+            or (shape_of(node) in self._model_shapes and self._versions.path(step).endswith(("]", ">")))
+            for step in found.trail()
+        )
+
+    def _is_constant(self, found: NodeVersions | None) -> bool:
+        if found is None or not self._versions.is_from_setup(found):
+            return False
+        saved, first, _ = self._nodes(found)
+        is_from_training = self._precedents is not None and saved.born > 1
+        return not is_from_training and self._versions.storages.is_constant(
+            storage_of(saved), storage_of(first)
+        )
+
+    def _replace(self, found: NodeVersions) -> None:
+        saved, _, new = self._nodes(found)
+        path = self._versions.path(found)
+        for key in links(new):
+            self._adopt([key], path)
+        self._table[found.saved] = self._translated(new)._replace(born=saved.born)
+        if not is_definition(saved):
+            self.report.apply(path, shown(self._saved, [found.saved]), shown(self._new, [found.new]))
+
+    # ---- variables, attributes and items --------------------------------------------------------
+
+    def _merge_children(self, found: NodeVersions) -> None:
+        (saved, _, new), (own, old, fresh) = self._nodes(found), self._children(found)
+        is_frame = saved.kind == "scope" and found.parent is not None
+        merged = dict(own)
+        for label in {**old, **fresh}:
+            if (found.parent is not None or is_script_root(label)) and not self._is_same(old, fresh, label):
+                versions = (children.get(label, ABSENT) for children in (own, old, fresh))
+                merged[label] = self._merge_child(found, label, *versions)
+        if saved.kind in SCOPES and found.parent is not None:
+            self._check_renaming(found)
+        if _PARAMS in own and _RATE in own:
+            self._merge_group(found, merged)
+        if saved.name == "iterator" and type(position := merged[_POSITION]) is int:
+            items = plain_value(dataclasses.replace(self._saved, table=self._table), merged[_ITERABLE])
+            merged[_POSITION] = min(position, len(items)) if type(items) is range else position
+        if is_frame:
+            merged = {label: merged[label] for label in fresh}
+        merged = {label: child for label, child in merged.items() if child is not ABSENT}
+        self._table[found.saved] = with_edges(saved, merged, {*(saved.held or ()), *(new.held or ())})
+
+    def _merge_child(self, parent: NodeVersions, label: Any, saved: Any, first: Any, new: Any) -> Any:
+        """Return the merged value of a child that differs between the two setups."""
+        path, holder = self._versions.path(parent, label), self._saved.table[parent.saved]
+        own, old, fresh = node_of(self._saved, saved), node_of(self._first, first), node_of(self._new, new)
+        if str(label).startswith("<stack ") and (
+            ABSENT in (first, new) or (old and old.name) != (fresh and fresh.name)
+        ):
+            self.report.refuse(f"a loop or `with` block around optimizer.step() in {holder.name} has changed")
+            return saved
+        if holder.kind == "scope" and ABSENT not in (saved, new) and _is_cell(old) != _is_cell(fresh):
+            return self._merge_shared_variable(parent, label, saved, first, new)
+        if fresh is not None and fresh.name == "unread" and saved is not ABSENT:
+            return saved
+        was, now = plain_value(self._first, first), plain_value(self._new, new)
+        if self._versions.is_unchanged(saved, first) and self._is_trusted(was, now):
+            if type(was) is type(now) is float and _is_clock_reading(now) and now > _MIN_LISTED_TIME_S:
+                self.report.restart_clock(path)
+            elif not (_is_unlisted(first, old) and _is_unlisted(new, fresh)) and parent.parent is not None:
+                self.report.apply(path, shown(self._saved, saved), shown(self._new, new))
+            if type(was) in (int, float) and type(now) in (int, float):
+                self.numbers.add((was, now))
+            return self._adopt(new, path)
+        rest = plain_value(self._saved, saved)
+        # From Python 3.12 on, a range's iterator holds the range that remains.
+        if type(rest) is type(was) is type(now) is range and (rest.stop, was.step) == (was.stop, now.step):
+            assert own is not None
+            self.report.apply(path, repr(was), repr(now))
+            return self._add(
+                own._replace(
+                    meta=dumps(
+                        range(rest.start, max(rest.start, now.stop) if now.step > 0 else now.stop, now.step)
+                    )
+                )
+            )
+        if new is ABSENT and holder.kind in SCOPES:
+            return ABSENT
+        elif own is not None and old is not None and rest is ABSENT and own.born <= self._first.header.number:
+            if own.kind != "marker" and old.kind != "marker":
+                was_text, now_text = shown(self._first, first), shown(self._new, new)
+                self.report.refuse(f"{path} was {was_text}, which training has changed, and is {now_text}")
+        elif rest is not ABSENT and not _is_clock_reading(now) and not (label == _RATE and _is_group(holder)):
+            self.report.keep(path, shown(self._saved, saved))
+        return saved
+
+    def _merge_shared_variable(
+        self, parent: NodeVersions, label: str, saved: Any, first: Any, new: Any
+    ) -> Any:
+        """Merge a local variable that a nested function has begun or ceased to use, which puts it in a cell."""
+        own, old, fresh = (
+            node.children[0] if (node := node_of(image, child)) and _is_cell(node) else child
+            for image, child in ((self._saved, saved), (self._first, first), (self._new, new))
+        )
+        if not self._versions.is_same_in_new(old, fresh):
+            own = self._merge_child(parent, label, own, old, fresh)
+        if (cell := node_of(self._new, new)) is None or not _is_cell(cell):
+            return own
+        key = self._keys.setdefault(new[0], self._unused_key(new[0]))
+        self._table[key] = cell._replace(children=[own], identities=None)
+        return [key]
+
+    def _merge_group(self, found: NodeVersions, merged: Children) -> None:
+        """Scale a learning rate that a scheduler has changed. Most schedulers compute the next from the last."""
+        own, old, fresh = self._children(found)
+        label, path = _INITIAL_RATE if _INITIAL_RATE in old else _RATE, self._versions.path(found, _RATE)
+        rate = plain_value(self._saved, own[_RATE])
+        was, now = plain_value(self._first, old.get(label)), plain_value(self._new, fresh.get(label))
+        if merged[_RATE] is own[_RATE] and was != now:
+            if (
+                all(isinstance(number, int | float) for number in (rate, was, now))
+                and was
+                and self._is_trusted(was, now)
+            ):
+                merged[_RATE] = float(rate * (now / was))
+                self.report.apply(path, repr(rate), repr(merged[_RATE]))
+            else:
+                self.report.keep(path, shown(self._saved, own[_RATE]), is_notable=True)
+        replaced = {
+            at[1]: plain_value(self._saved, own[at])
+            for at in own
+            if merged[at] is not own[at] and at[0] == "key"
+        }
+        self.old_groups[found.new] = {name: value for name, value in replaced.items() if value is not ABSENT}
+
+    def _check_renaming(self, found: NodeVersions) -> None:
+        """Refuse to drop a variable's progress if a new variable starts with the same value as it did."""
+        (own, old, fresh), versions = self._children(found), self._versions
+        for removed in (old.keys() & own.keys()) - fresh.keys():
+            if versions.is_unchanged(own[removed], old[removed]) or removed.startswith("<"):
+                continue
+            for added in fresh.keys() - old.keys():
+                if shown(self._first, old[removed]) == shown(self._new, fresh[added]):
+                    self.report.refuse(
+                        f"{versions.path(found, removed)} seems to have been renamed to {added}"
+                    )
+
+    def _is_trusted(self, was: Any, now: Any) -> bool:
+        if self._precedents is None or not isinstance(now, float) or not isinstance(was, float):
+            return True
+        return _is_clock_reading(now) or any(
+            (was, now) == (old, new) or (old and new and math.isclose(was * new, now * old))
+            for old, new in self._precedents
+        )
+
+    # ---- the new run's objects ------------------------------------------------------------------
+
+    def _adopt(self, child: Any, path: str) -> Any:
+        """Return a child of the new run's image as one of the result, with all the nodes that it needs."""
+        if type(child) is not list:
+            return child
+        pending, added = list(child), []
+        while pending:
+            if (key := pending.pop()) not in self._keys:
+                node = self._new.table[key]
+                self._keys[key] = self._unused_key(key)
+                self._table[self._keys[key]] = node
+                added.append(key)
+                pending += links(node)
+                if is_trained(storage_of(node)):
+                    self.report.refuse(f"{path} has parameters that the checkpoint lacks")
+        for key in added:
+            self._table[self._keys[key]] = self._translated(self._new.table[key])
+        return [self._keys[child[0]]]
+
+    def _translated(self, node: HeapNode) -> HeapNode:
+        def translate(child: Any) -> Any:
+            if type(child) is list:
+                return [self._keys[child[0]]]
+            return self._keys.get(child, child) if is_address(child, self._new.table) else child
+
+        held = node.held and {name: translate(child) for name, child in node.held.items()}
+        return self._versions.storages.adopt(node)._replace(
+            children=list(map(translate, node.children)), held=held
+        )
+
+    def _add(self, node: HeapNode) -> list[int]:
+        self._table[key := self._unused_key(self._saved.header.root)] = node
+        return [key]
+
+    def _unused_key(self, key: int) -> int:
+        while key in self._table:
+            key += 1
+        return key
+
+
+def _has_names(node: HeapNode, children: Children) -> bool:
+    """Return whether a node's children have names or keys, so that single ones can be added and removed."""
+    if node.kind != "box" or node.meta[0] not in MAPPINGS:
+        return node.kind in SCOPES
+    return not any(label[0] == "nth value" for label in children)
+
+
+def _is_cell(node: HeapNode | None) -> bool:
+    return node is not None and node.kind == "cell"
+
+
+def _is_group(node: HeapNode) -> bool:
+    return _PARAMS[1] in node.children
+
+
+def _is_unlisted(child: Any, node: HeapNode | None) -> bool:
+    return child is ABSENT or (node is not None and is_definition(node))
+
+
+def _is_clock_reading(value: Any) -> bool:
+    """Return whether the new run's setup seems to have read `value` from a clock."""
+    clocks = (time.time(), time.monotonic())
+    return type(value) is float and any(0 <= now - value < min(_MAX_SETUP_S, now / 2) for now in clocks)

@@ -1,0 +1,224 @@
+"""The three versions of the heap in a merge, and which of their objects correspond."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.transparent.changes.relocation import OUTDATED
+from keepstep.transparent.changes.storages import StorageVersions, storage_of
+from keepstep.transparent.snapshot.comparison import ADOPTED, alike, essence_of, format_path
+from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, edges, has_address
+from keepstep.transparent.snapshot.pages import pack, unpack
+from keepstep.transparent.snapshot.pools import loads
+
+#: Stands for a child that a node does not have.
+ABSENT: Any = object()
+
+_IMMUTABLE_KINDS = ("code", "marker", "named", "pool", "single", "value")
+# These stay as saved: the order of the running epoch, random number generators, displays and machinery.
+_NEVER_MERGED = re.compile(
+    r"keepstep\.|rich\.|numpy\.random\.|random\.|torch\._C\.Generator|torch\.utils\.hooks\.|.*DataLoaderIter$"
+)
+_ADDRESSES = range(1 << 46, 1 << 48, 8)  # of objects that no snapshot holds
+
+
+@dataclass(frozen=True, slots=True)
+class NodeVersions:
+    """The keys of one object in the three images. `label` leads to it from `parent`, on a shortest path."""
+
+    saved: int
+    first: int
+    new: int
+    parent: NodeVersions | None = None
+    label: Any = None
+
+    def labels(self) -> list[Any]:
+        """Return the labels from the root to this object."""
+        return [step.label for step in self.trail()[1:]]
+
+    def trail(self) -> list[NodeVersions]:
+        steps = [self]
+        while (parent := steps[-1].parent) is not None:
+            steps.append(parent)
+        return steps[::-1]
+
+
+def node_of(image: Image, child: Any) -> HeapNode | None:
+    """Return the node that a child refers to, or None for a plain value."""
+    return image.table[child[0]] if type(child) is list else None
+
+
+def is_script_root(label: str) -> bool:
+    """Return whether a root holds the variables of a module, frame or thread, and not the process's state."""
+    return not label.startswith(("<", ADOPTED)) or "()" in label
+
+
+class HeapVersions:
+    """The heap at the checkpoint (`saved`), and at the first commit point of the old (`first`) and the new run.
+
+    Attributes:
+        common: The objects that all three have, by their key in `saved`, nearest to the root first.
+        saved_keys: The key in `saved` of each of them, by its key in `new`.
+    """
+
+    def __init__(self, saved: Image, first: Image, new: Image, storages: StorageVersions) -> None:
+        self.saved, self.first, self.new, self.storages = saved, first, new, storages
+        self._new_keys = self._match_setups()
+        self.common = self._match_saved()
+        ordered = sorted(self.common.values(), key=self.is_from_setup, reverse=True)
+        self.saved_keys = {found.new: found.saved for found in reversed(ordered)}
+
+    def is_from_setup(self, found: NodeVersions) -> bool:
+        """Return whether the saved object is that of the first commit point, and not a later one in its place."""
+        return self.saved.table[found.saved].born <= self.first.header.number
+
+    def path(self, found: NodeVersions, label: Any = None) -> str:
+        """Return the path of an object, or of its child `label`."""
+        nodes = [self.saved.table[step.saved] for step in found.trail()]
+        labels = [*found.labels(), *([] if label is None else [label])]
+        return format_path(list(zip(nodes, labels, strict=False)))
+
+    def is_same_in_new(self, first: Any, new: Any) -> bool:
+        """Return whether a child in `first` is the same object as one in `new`, or an equal value."""
+
+        def by_identity(left: int, right: int) -> bool | None:
+            node = self.first.table[left]
+            if self._new_keys.get(left) == right or (
+                is_never_merged(node) and alike(node, self.new.table[right])
+            ):
+                return True
+            return False if left in self._new_keys and _is_mutable(node) else None
+
+        return _is_equal(self.first, first, self.new, new, by_identity)
+
+    def is_unchanged(self, saved: Any, first: Any) -> bool:
+        """Return whether the old run has left a child alone. Objects in `common` are merged separately."""
+
+        def by_identity(left: int, right: int) -> bool | None:
+            if left in self.common:
+                return self.common[left].first == right
+            if (storage := storage_of(self.saved.table[left])) is not None:
+                return self.storages.is_constant(storage, storage_of(self.first.table[right]))
+            return None
+
+        return _is_equal(self.saved, saved, self.first, first, by_identity)
+
+    def _match_setups(self) -> dict[int, int]:
+        """Match `first` and `new` by path. Both runs are at the same place."""
+        matched = {self.first.header.root: self.new.header.root}
+        taken, queue = {self.new.header.root}, deque(matched.items())
+        while queue:
+            left, right = queue.popleft()
+            for _, ours, theirs in _common_links(self.first, left, self.new, right):
+                old, new = self.first.table[ours], self.new.table[theirs] if theirs else None
+                if ours in matched or theirs is None or new is None or theirs in taken:
+                    continue
+                is_successor = old.name.endswith(OUTDATED) and old.kind == new.kind == "function"
+                if is_successor or alike(old, new):
+                    matched[ours] = theirs
+                    taken.add(theirs)
+                    queue += [] if is_successor else [(ours, theirs)]
+        return matched
+
+    def _match_saved(self) -> dict[int, NodeVersions]:
+        """Match `saved` and `first`, by origin if possible: a loop variable leads to another object by now."""
+        saved, first = self.saved, self.first
+        by_origin = {origin: key for key, origin in first.origins.items()}
+        root = NodeVersions(saved.header.root, first.header.root, self.new.header.root)
+        common, queue = {root.saved: root}, deque([root])
+        while queue:
+            parent = queue.popleft()
+            # The parts of a pickled object are made for each capture, so their origins mean nothing.
+            has_origins = saved.table[parent.saved].kind != "reduced"
+            for label, ours, by_path in _common_links(saved, parent.saved, first, parent.first):
+                node = saved.table[ours]
+                origin = saved.origins.get(ours, b"") if has_origins and _is_mutable(node) else b""
+                theirs = by_origin.get(origin, by_path)
+                if ours not in common and theirs in self._new_keys and alike(node, first.table[theirs]):
+                    common[ours] = NodeVersions(ours, theirs, self._new_keys[theirs], parent, label)
+                    queue.append(common[ours])
+        return common
+
+
+def is_never_merged(node: HeapNode) -> bool:
+    """Return whether an object keeps its saved state, whatever the new run has built."""
+    return node.kind != "named" and bool(_NEVER_MERGED.match(node.name))
+
+
+def is_opaque(node: HeapNode) -> bool:
+    """Return whether an object's state is a library's to interpret, so that parts of it cannot be replaced."""
+    return node.kind == "rule" and node.name != "functools._lru_cache_wrapper"
+
+
+def _is_mutable(node: HeapNode) -> bool:
+    return node.kind in BOXES and node.meta[0] not in ("tuple", "frozenset")
+
+
+def _common_links(left: Image, ours: int, right: Image, theirs: int) -> list[tuple[Any, int, int | None]]:
+    """Return (label, key, key under that label in `right`) for each mutable child of a node in `left`."""
+    node = left.table[ours]
+    if is_opaque(node) or is_never_merged(node):
+        return []
+    others = edges(right.table[theirs], right.table)
+    return [
+        (label, child[0], other[0] if type(other := others.get(label)) is list else None)
+        for label, child in edges(node, left.table).items()
+        if type(child) is list and left.table[child[0]].kind not in _IMMUTABLE_KINDS
+        if (is_script_root(label) if ours == left.header.root else not is_member(label))
+    ]
+
+
+def is_member(label: Any) -> bool:
+    """Return whether a label numbers the objects in a set, whose order differs between processes."""
+    return type(label) is tuple and label[0] == "member"
+
+
+def has_same_meta(ours: HeapNode, theirs: HeapNode) -> bool:
+    """Compare two nodes without their children, and without the contents of storages."""
+    if (ours.kind, ours.name) != (theirs.kind, theirs.name):
+        return False
+    if ours.kind in ("code", "value") and ours.meta != theirs.meta:
+        decode: Any = unpack if ours.kind == "code" else loads
+        return (decode(ours.meta) == decode(theirs.meta)) is True
+    if storage_of(ours) is not None:
+        return ours.kind == "storage" or ours.meta[:4] == theirs.meta[:4]
+    return pack(essence_of(ours)) == pack(essence_of(theirs))
+
+
+def _is_equal(
+    left: Image, ours: Any, right: Image, theirs: Any, by_identity: Callable[[int, int], bool | None]
+) -> bool:
+    """Compare two children, and all that they lead to. `by_identity` may decide for a pair of keys."""
+    pending, seen = [(ours, theirs)], set()
+    while pending:
+        ours, theirs = pending.pop()
+        one, other = node_of(left, ours), node_of(right, theirs)
+        if one is None or other is None:
+            if one is not other or not _is_equal_value(ours, left, theirs, right):
+                return False
+        elif (pair := (ours[0], theirs[0])) not in seen:
+            seen.add(pair)
+            if (verdict := by_identity(*pair)) is False:
+                return False
+            if verdict:
+                continue
+            own, others = edges(one, left.table), edges(other, right.table)
+            if not has_same_meta(one, other) or own.keys() != others.keys():
+                return False
+            pending += [(child, others[label]) for label, child in own.items() if not is_member(label)]
+    return True
+
+
+def _is_equal_value(ours: Any, left: Image, theirs: Any, right: Image) -> bool:
+    if ours is ABSENT or theirs is ABSENT:
+        return ours is theirs
+    return pack(ours) == pack(theirs) or (_is_address(ours, left) and _is_address(theirs, right))
+
+
+def _is_address(value: Any, image: Image) -> bool:
+    return has_address(value, image.table) or (type(value) is int and value in _ADDRESSES)

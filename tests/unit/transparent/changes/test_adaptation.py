@@ -1,0 +1,252 @@
+"""A snapshot of one version of a script is restored into another. Both run in this process, without tensors."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import sys
+import textwrap
+import types
+from collections import Counter
+
+import pytest
+
+from keepstep.transparent.capture import Captured, CommitPoint
+from keepstep.transparent.changes.adaptation import RecordAdaptation
+from keepstep.transparent.changes.sources import SourceEdit
+from keepstep.transparent.loaders.checkpoints import InlineStorages
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
+from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.modules import UserModules
+
+SAVED_STEP = 2
+
+
+@pytest.fixture
+def resume(monkeypatch):
+    """Return a function that stops a script at its third `step()`, edits it, and returns its `log` and the report."""
+    monkeypatch.setattr(UserModules, "current", lambda self: {})
+
+    def run(source, at_step):
+        heap, main, states = Heap(InlineStorages({})), types.ModuleType("__main__"), []
+
+        def step():
+            point = CommitPoint(None, sys._getframe(1))
+            snapshot = heap.capture(point.stack(), None)
+            assert not snapshot.problems
+            tensors, site = (b'{"next_slot": 0}', b"{}"), f"{snapshot.site}/0"
+            states.append(
+                CommitState(step=len(states), site=site, heap=snapshot.pages, tensors=tensors, groups=b"")
+            )
+            at_step(heap, point, states[-1])
+
+        main.log = []
+        with monkeypatch.context() as patch, contextlib.suppress(SystemExit):
+            patch.setattr("builtins.step", step, raising=False)
+            patch.setitem(sys.modules, "__main__", main)
+            exec(compile(source, "train.py", "exec", dont_inherit=True), vars(main))
+        return main.log, states
+
+    def resume(old, replacements, *, merges=True):
+        new = old = textwrap.dedent(old)
+        for before, after in replacements.items():
+            assert before in new
+            new = new.replace(before, after)
+        _, states = run(old, lambda heap, point, state: state.step == SAVED_STEP and sys.exit())
+        record = CommitRecord(states[-1], WarmupRoute(first_heaps={states[0].site: states[0].heap}))
+        edit = SourceEdit("train.py", old.encode(), new.encode())
+        assert edit.is_cosmetic != merges
+        adaptation = RecordAdaptation(record, {"__main__": edit}, None, merges=merges)
+
+        def restore(heap, point, state):
+            if state.step == 0:
+                adaptation.arrive(point, Captured(state, Counter(), ()), None)
+                heap.restore(decode(adaptation.finish().state.heap), point.stack())
+
+        return run(new, restore)[0], adaptation.report
+
+    return resume
+
+
+FORMATTED = '''
+import contextlib, sys
+
+def numbers(start):
+    """Count."""
+    try:
+        total = 0; other = total
+        while True:
+            total += (
+                start
+            )
+            yield total, sys._getframe().f_lineno
+    finally:
+        pass
+
+def main():
+    source = numbers(5)
+    first, second = (lambda: 1), (lambda: 2)
+    with contextlib.nullcontext():
+        for n in range(4):
+            value, line = next(source)  # the source is suspended
+            first, second = second, first
+            step(
+            )
+            log.append((value, first()))
+    log.append(line)
+main()
+'''
+
+
+def test_reformatted_script_continues_with_its_new_line_numbers(resume):
+    new = ast.unparse(ast.parse(FORMATTED)).replace('"""Count."""', "# Count.")
+    log, _ = resume(FORMATTED, {FORMATTED: new}, merges=False)
+    assert log == [(5, 2), (10, 1), (15, 2), (20, 1), new[: new.index("yield")].count("\n") + 1]
+
+
+LOOP = """
+import dataclasses, functools, itertools, pathlib, random
+import numpy as np
+{}
+for n in range(4):
+    {}
+    step()
+    log.append({})
+"""
+DATACLASS = "@dataclasses.dataclass\nclass Config:\n    a: int = 1\nconfig = Config()"
+METER = (
+    "class Meter:\n    def read(self): return self.total\nmeter = Meter(); meter.total = 0; read = meter.read"
+)
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "logged", "replacements", "expected"),
+    [
+        ("rate = 1; total = 0", "total += rate", "total", {"rate = 1": "rate = 10"}, [1, 2, 3, 13]),
+        ("", "pass", "n", {"range(4)": "range(6)"}, [0, 1, 2, 3, 4, 5]),
+        ("", "pass", "n", {"range(4)": "range(2)"}, [0, 1, 2]),
+        ("out = pathlib.Path('a')", "pass", "str(out)", {"'a'": "'b'"}, [*"aabb"]),
+        ("stops = [1]", "pass", "sum(stops)", {"[1]": "[1, 5]"}, [1, 1, 6, 6]),
+        ("stops = {1}", "pass", "sum(stops)", {"{1}": "{1, 5}"}, [1, 1, 6, 6]),
+        ("rates = np.arange(5)", "pass", "rates[-1]", {"(5)": "(9)"}, [4, 4, 8, 8]),
+        (
+            "files = list(map(str, range(5000)))",
+            "pass",
+            "len(files)",
+            {"5000": "6000"},
+            [5000, 5000, 6000, 6000],
+        ),
+        ("pick = min", "pass", "pick(1, 2)", {"min": "max"}, [1, 1, 2, 2]),
+        ("f = functools.partial(pow, exp=1)", "pass", "f(n)", {"exp=1": "exp=2"}, [0, 1, 4, 9]),
+        (
+            "def f(x): return x",
+            "pass",
+            "f(n)",
+            {"(x): return x": "(x, k=2): return g(x) * k\ng = abs"},
+            [0, 1, 4, 6],
+        ),
+        ("@functools.cache\ndef f(x): return x", "pass", "f(n)", {"return x": "return -x"}, [0, 1, -2, -3]),
+        (
+            "f = lambda: 1",
+            "pass",
+            "f()",
+            {"f = lambda: 1": "g = lambda: 2\nf = lambda: g() + 1"},
+            [1, 1, 3, 3],
+        ),
+        (
+            DATACLASS,
+            "config.a += 1",
+            "config.a",
+            {"int = 1": "int = 1\n    b: int = 10", "(config.a)": "(config.a + config.b)"},
+            [2, 3, 14, 15],
+        ),
+        (
+            METER,
+            "meter.total += 1",
+            "read()",
+            {"self.total\n": "self.twice\n    @property\n    def twice(self): return 2 * self.total\n"},
+            [1, 2, 6, 8],
+        ),
+        (
+            "tasks = [{'w': 1}, {'w': 1}]",
+            "task = tasks[n > 0]",
+            "task['w']",
+            {"[{'w': 1}": "[{'w': 7}"},
+            [1, 1, 1, 1],
+        ),
+        ("tasks = [{'w': 1}, {'w': 1}]", "task = tasks[n > 0]", "task['w']", {"1}]": "7}]"}, [1, 1, 7, 7]),
+        (
+            "order = [0, 1, 2]",
+            "n == 1 and order.reverse()",
+            "sum(order)",
+            {"0, 1, 2": "1, 2, 0"},
+            [3, 3, 3, 3],
+        ),
+        (
+            "group = {'params': [], 'lr': 32.0}",
+            "group['lr'] /= 2",
+            "group['lr']",
+            {"32.0": "8.0"},
+            [16, 8, 1, 0.5],
+        ),
+        (
+            "total = 0",
+            "total += 1",
+            "total",
+            {"total += 1": "extra = 5\n    total += abs(extra)"},
+            [1, 2, 3, 8],
+        ),
+    ],
+)
+def test_change_takes_effect_after_the_saved_step(resume, setup, body, logged, replacements, expected):
+    assert resume(LOOP.format(setup, body, logged), replacements)[0] == expected
+
+
+NESTED = """
+def main():
+    scale, total = 2, 0
+    def report(): return scale
+    for n in range(4):
+        total += scale
+        step()
+        log.append(report())
+main()
+"""
+
+
+def test_nested_function_may_use_other_variables(resume):
+    assert resume(NESTED, {"return scale": "return total"})[0] == [2, 2, 6, 8]
+
+
+def test_report_names_each_value_without_secrets(resume):
+    script = LOOP.format("rate = 1; left = 100; hub_token = 'old'", "left -= rate", "left")
+    _, report = resume(script, {"rate = 1": "rate = 2", "100": "200", "'old'": "'new'"})
+    assert report.applied == ["rate was 1 and is 2", "hub_token has changed"]
+    assert report.kept == ["left starts differently now, but continues with 97"]
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "replacements", "reason"),
+    [
+        ("total = 0", "total += 1", {"total": "count"}, "total seems to have been renamed to count"),
+        (
+            "seen = []",
+            "seen.append(n)",
+            {"seen = []": "seen = bytearray()"},
+            "seen was .0., which training has changed",
+        ),
+        ("", "pass", {"range(4)": "map(abs, range(4))"}, "a loop or `with` block around"),
+        ("", "pass", {"    step()": "    for _ in range(2): step()"}, "a loop or `with` block around"),
+        ("", "pass", {"step()": "step(); step()"}, "train.py:7 leads to optimizer.step"),
+        (
+            "def read():\n    rng = random.Random(0)\n    while True: yield 1 + rng.random()\nsource = read()",
+            "next(source)",
+            {"yield 1": "yield 2"},
+            "source .*read",
+        ),
+    ],
+)
+def test_change_that_cannot_be_merged_is_refused_by_name(resume, setup, body, replacements, reason):
+    with pytest.raises(RestoreError, match=reason):
+        resume(LOOP.format(setup, body, "n"), replacements)
