@@ -192,7 +192,7 @@ test-pythons: $(PYTHONS:%=test-python-%)
 test-python-%: python-%
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
-	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py \
+	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py tests/unit/transparent/changes \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 
