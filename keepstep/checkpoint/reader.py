@@ -6,9 +6,10 @@ PyTorch's `.metadata` file is a pickle, and is never opened here.
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 class PartReader:
     """The part of `rank` in the checkpoint at `path`. It holds one data file in memory at a time.
 
+    With `world_size=None` any size is accepted, and a rank that has no part gets the highest rank's.
+
     Attributes:
         specs: The dtype name and local shape of each tensor.
 
@@ -39,12 +42,11 @@ class PartReader:
         IncompatibleError: If the checkpoint has a newer format, another world size or another mode.
     """
 
-    def __init__(self, path: Path, rank: int, *, world_size: int, mode: str) -> None:
+    def __init__(self, path: Path, rank: int, *, world_size: int | None, mode: str) -> None:
         self.path = path
-        self._rank = rank
         self.manifest = manifest = read_manifest(path)
         self.step, self.lineage = manifest.step, manifest.lineage
-        if manifest.world_size != world_size:
+        if world_size not in (None, manifest.world_size):
             raise IncompatibleError(
                 f"{path} was saved by {manifest.world_size} ranks, but this job has {world_size}. Run with "
                 f"{manifest.world_size} ranks to resume. {self.how_to_load}"
@@ -53,16 +55,30 @@ class PartReader:
             raise IncompatibleError(
                 f"{path} was saved in {manifest.mode} mode, but this job runs in {mode} mode. {self.how_to_load}"
             )
+        self._open(min(rank, manifest.world_size - 1) if world_size is None else rank)
+
+    def _open(self, rank: int) -> None:
+        self.rank = rank
         self._cached: tuple[str, bytes, list[Range]] | None = None
         self._state: bytes | None = None
         with self._decoding(layout.index_file(rank)):
-            index = json.loads(read_verified(path, layout.index_file(rank), manifest.files))
+            index = json.loads(read_verified(self.path, layout.index_file(rank), self.manifest.files))
             self.info: dict[str, Any] = index["info"]
             self._blobs: dict[str, Range] = index["blobs"]
             self._tensors: dict[str, dict[str, Any]] = index["tensors"]
             self.specs: dict[str, tuple[str, tuple[int, ...]]] = {
                 name: (entry["dtype"], tuple(entry["shape"])) for name, entry in self._tensors.items()
             }
+
+    def part_of(self, rank: int) -> PartReader:
+        """Return a reader for another rank's part, without reading the manifest again."""
+        other = copy.copy(self)
+        other._open(rank)
+        return other
+
+    def release(self) -> None:
+        """Free the files that are held in memory."""
+        self._cached = self._state = None
 
     @property
     def how_to_load(self) -> str:
@@ -75,7 +91,7 @@ class PartReader:
 
     def blob(self, name: str) -> bytes:
         """Return one of the part's blobs."""
-        file = layout.state_file(self._rank)
+        file = layout.state_file(self.rank)
         with self._decoding(file):
             if self._state is None:
                 self._state = read_verified(self.path, file, self.manifest.files)
@@ -89,9 +105,20 @@ class PartReader:
         found = self._tensors[name]["position"]
         return found and ShardPosition(tuple(found["size"]), tuple(found["offsets"]), found["mesh"])
 
-    def tensors(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield every tensor with its name, reading each file once."""
-        for name in sorted(self._tensors, key=lambda name: self._tensors[name]["file"]):
+    def digest(self, name: str) -> str:
+        """Return the hash of a tensor's dtype, shape and content."""
+        with self._decoding(layout.index_file(self.rank)):
+            return self._tensors[name]["digest"]
+
+    def blocks(self) -> Iterator[tuple[str, tuple[slice, ...], Tensor]]:
+        """Yield every tensor with its name and the indices that it fills, which are all."""
+        return ((name, (), tensor) for name, tensor in self.tensors())
+
+    def tensors(self, names: Iterable[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+        """Yield the named tensors (default: all) with their names, reading each file once."""
+        for name in sorted(
+            self._tensors if names is None else names, key=lambda name: self._tensors[name]["file"]
+        ):
             yield name, self.tensor(name)
         self._cached = None
 

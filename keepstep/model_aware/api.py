@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -22,6 +22,7 @@ from keepstep.model_aware import passthrough
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.process_group import BACKEND_NAME, register
 from keepstep.model_aware.collectives.replay_log import ReplayLog
+from keepstep.model_aware.loaders.epoch_split import GlobalBatchSampler
 from keepstep.model_aware.loaders.factory import cursor_for
 from keepstep.model_aware.loop.loop import Loop
 from keepstep.model_aware.loop.unmanaged import UnmanagedUpdates, track_joins
@@ -298,7 +299,7 @@ class Run:
 
     @property
     def world_size(self) -> int:
-        """The number of ranks, excluding spares. It never changes during a job.
+        """The number of ranks, excluding spares. It never changes in a process: a resize restarts the script.
 
         Example:
             ```python
@@ -400,6 +401,52 @@ class Run:
             work(self.rank)
 
     # ---- the loop -------------------------------------------------------------------------------
+
+    def batch_sampler(
+        self,
+        dataset: Sized,
+        global_batch_size: int,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+    ) -> GlobalBatchSampler:
+        """Return a batch sampler whose global batches are the same at every world size.
+
+        Each rank gets a share of every batch. If the world size does not divide the batch, shares differ by one
+        sample, so scale the summed loss as in the example instead of taking its mean.
+
+        Args:
+            dataset: A map-style dataset that is the same on all ranks.
+            global_batch_size: The samples in one batch of all ranks together.
+            shuffle: Use another order in each epoch, the same as `DistributedSampler`.
+            seed: The seed of that order. It must be equal on all ranks.
+            drop_last: Drop a short last batch. Otherwise it is padded if it has fewer samples than there are ranks.
+
+        Returns:
+            The `batch_sampler` for a `DataLoader`.
+
+        Raises:
+            UsageError: If `dataset` has no length, or `global_batch_size` is less than the world size.
+
+        Example:
+            ```python
+            loader = DataLoader(dataset, batch_sampler=run.batch_sampler(dataset, 256))
+            for step in run.steps(loader, epochs=3):
+                with step as (inputs, labels):
+                    loss = cross_entropy(model(inputs), labels, reduction="sum")
+                    (loss * run.world_size / 256).backward()  # DDP and FSDP2 divide by the world size
+            ```
+        """
+        return GlobalBatchSampler(
+            dataset,
+            global_batch_size,
+            self.world_size,
+            self.rank,
+            shuffle=shuffle,
+            seed=seed,
+            drop_last=drop_last,
+        )
 
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None

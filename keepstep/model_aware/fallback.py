@@ -10,7 +10,7 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
 import torch
@@ -23,6 +23,7 @@ from keepstep.core.types import Generation
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.model_aware import passthrough
+from keepstep.model_aware.loaders.epoch_split import GlobalBatchSampler
 from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.wire.tls import TlsFiles
@@ -70,6 +71,26 @@ class Run:
     def on_promote(self, work: Callable[[int], None]) -> Callable[[int], None]:
         """Return `work` without registering it: an unprotected run promotes no workers."""
         return work
+
+    def batch_sampler(
+        self,
+        dataset: Sized,
+        global_batch_size: int,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+    ) -> GlobalBatchSampler:
+        """Return a batch sampler whose global batches are the same at every world size."""
+        return GlobalBatchSampler(
+            dataset,
+            global_batch_size,
+            self.world_size,
+            self.rank,
+            shuffle=shuffle,
+            seed=seed,
+            drop_last=drop_last,
+        )
 
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None

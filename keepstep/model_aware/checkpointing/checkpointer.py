@@ -12,10 +12,13 @@ from keepstep.checkpoint.background import describe_error
 from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import CheckpointPart
+from keepstep.core.text import counted
 from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.checkpointing.capture import StateCapture
 from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
+from keepstep.model_aware.checkpointing.resizing import ResizedPart
 from keepstep.model_aware.checkpointing.resume import load_part
+from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.recovery.warmup import steps_needed
@@ -42,12 +45,14 @@ class Checkpointer:
         *,
         set_position: SetPosition,
         step_start: StepStart,
+        cursor: DataCursor | None = None,
     ) -> None:
         self._session = session
         self._control = session.checkpoints
         self._recorder = recorder
         self._replicas = replicas
         self._set_position = set_position
+        self._cursor = cursor
         self._writer = PartWriter(session, Phase.ASIDE)
         if self._control.enabled:
             self._capture = StateCapture(session, recorder)
@@ -65,18 +70,40 @@ class Checkpointer:
             return False
         assert session.rank is not None
         try:
-            reader = PartReader(path, session.rank, world_size=session.world_size, mode=MODEL_AWARE)
+            reader = PartReader(path, session.rank, world_size=None, mode=MODEL_AWARE)
+            saved_ranks = reader.manifest.world_size
+            set_position = functools.partial(self._continue_epoch, saved_ranks)
             try:
-                load_part(reader, session.protected, self._recorder, self._replicas, self._set_position)
+                resized = (
+                    ResizedPart(reader, session, self._cursor) if saved_ranks != session.world_size else None
+                )
+                load_part(resized or reader, session.protected, self._recorder, self._replicas, set_position)
             except UsageError as error:
-                reason = f"{path} does not fit this script: {str(error).rstrip('.')}. {reader.how_to_load}"
+                misfit = "does not fit this script"
+                if saved_ranks != session.world_size:
+                    misfit = f"was saved by {counted(saved_ranks, 'rank')} and does not load on {session.world_size}"
+                reason = f"{path} {misfit}: {str(error).rstrip('.')}. {reader.how_to_load}"
                 control.reject(reason, damaged=False)
         except (CheckpointError, WireError) as error:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
         control.loaded(reader.step, reader.lineage)
+        if resized is not None:
+            self._first_step += reader.step
+            for warning in resized.warnings:
+                session.log(f"warning: {warning}")
         if reasons := "; ".join(session.protected.inexact.reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
         return True
+
+    def _continue_epoch(
+        self, saved_ranks: int, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool
+    ) -> None:
+        """Move the loop to a saved position, which may be of another world size or batch size."""
+        session = self._session
+        if self._cursor is not None and cursor is not None:
+            log = session.log if session.rank == 0 else lambda text: None
+            cursor = self._cursor.resized(cursor, saved_ranks, session.world_size, log)
+        self._set_position(step, cursor, final_barriers, own=own)
 
     # ---- saving ---------------------------------------------------------------------------------
 

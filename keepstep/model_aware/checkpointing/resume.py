@@ -13,7 +13,13 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing import optimizer_state
 from keepstep.model_aware.checkpointing.capture import model_tensors
-from keepstep.model_aware.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedRankState
+from keepstep.model_aware.checkpointing.resizing import ResizedPart
+from keepstep.model_aware.checkpointing.saved_state import (
+    RECORD_BLOB,
+    RECORD_LOST,
+    VALUES_BLOB,
+    SavedRankState,
+)
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.replicas.checker import ReplicaChecker
@@ -25,11 +31,9 @@ from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import dtype_named, local_part
 
-RECORD_LOST = "the rank's per-rank state was lost before the checkpoint was saved"
-
 
 def load_part(
-    reader: PartReader,
+    reader: PartReader | ResizedPart,
     protected: Protected,
     recorder: StateRecorder,
     replicas: ReplicaChecker,
@@ -91,7 +95,7 @@ def _check_names(
         raise UsageError(f"{kind} {added[0]} is registered by the script, but is not in the checkpoint")
 
 
-def _load_tensors(reader: PartReader, protected: Protected, saved: SavedRankState) -> None:
+def _load_tensors(reader: PartReader | ResizedPart, protected: Protected, saved: SavedRankState) -> None:
     derived = {optimizer_state.state_name(*one[:3]) for one in saved.state_tensors}.union(
         saved.gradients or ()
     )
@@ -107,12 +111,15 @@ def _load_tensors(reader: PartReader, protected: Protected, saved: SavedRankStat
     targets |= {name + SUFFIX: one.grad for name, one in parameters.items() if one.grad is not None}
     _check_names("the tensor", reader.specs, targets)
     with torch.no_grad():
-        for name, tensor in reader.tensors():
-            local_part(targets[name]).copy_(tensor)
+        for name, indices, tensor in reader.blocks():
+            local_part(targets[name])[indices].copy_(tensor)
 
 
 def _model_targets(
-    reader: PartReader, protected: Protected, specs: Mapping[str, Shape], omitted: Collection[str]
+    reader: PartReader | ResizedPart,
+    protected: Protected,
+    specs: Mapping[str, Shape],
+    omitted: Collection[str],
 ) -> dict[str, Tensor]:
     """Return the tensors to load into. Only buffers are resized, because training may have replaced them."""
     own, buffers = model_tensors(protected), protected.buffers()

@@ -10,6 +10,7 @@ from keepstep.worker.mirror.distribution import Distribution
 from keepstep.worker.tensors import serialization
 
 VALUES_BLOB, RECORD_BLOB = "values", "record"
+RECORD_LOST = "the rank's per-rank state was lost before the checkpoint was saved"
 
 # The optimizer, parameter and key of a state tensor, whether it is in host memory, and its distribution.
 StateTensor = tuple[str, str, str, bool, Distribution]

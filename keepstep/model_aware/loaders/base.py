@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+from keepstep.model_aware.loaders.epoch_split import RESIZABLE
 
 
 class DataCursor(ABC):
@@ -41,6 +43,23 @@ class DataCursor(ABC):
             state: A result of `state`.
             verify: False if `state` is another rank's, so that only its counts apply.
         """
+
+    def resize_problem(self) -> str | None:
+        """Return why another number of ranks cannot continue from a position, or None if it can."""
+        name = type(self.loader).__name__
+        if (dataset := getattr(self.loader, "dataset", None)) is not None:
+            name += f" over {type(dataset).__name__}"
+        return f"the position of the {name} cannot be divided among other ranks. That requires {RESIZABLE}"
+
+    def resized(
+        self, state: dict[str, Any], saved_ranks: int, ranks: int, log: Callable[[str], None]
+    ) -> dict[str, Any]:
+        """Translate a checkpoint's position to this job's world size and batch size. Check `resize_problem` first.
+
+        Raises:
+            UsageError: If the samples that the saved ranks have consumed are unknown.
+        """
+        return state
 
     @abstractmethod
     def restart(self) -> None:

@@ -8,11 +8,13 @@ interleave with training's. No samples are loaded here.
 from __future__ import annotations
 
 import collections
+import functools
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.model_aware.loaders.epoch_split import remaining_batches
 from keepstep.model_aware.loaders.loader_workers import SeededIndices
 from keepstep.worker.tensors import generators
 
@@ -50,7 +52,7 @@ class _Indices:
             except StopIteration:
                 raise UsageError(
                     f"The sampler ended after {done} batches, but {skip} batches of this epoch were "
-                    "already consumed. Use the same dataset and sampler in every process."
+                    "already consumed. Use the same dataset, sampler and batch size in every process."
                 ) from None
         if skip:
             self._source.check_digest(self._digest)
@@ -79,6 +81,7 @@ class IndexSource:
         self.name = name  # for messages: the innermost sampler, which decides the order
         self.current: _Indices | None = None
         self.skip = 0
+        self.offset = 0  # samples of this epoch that all ranks consumed before the last resize
         self.expected_digest: int | None = None
         self.idle_iters = 0  # calls of iter() to ignore, because a failure-free run does not make them
         self.fixed_seed: int | None = None
@@ -93,7 +96,8 @@ class IndexSource:
             self.idle_iters -= 1
             return iter(())
         self.digests.clear()
-        self.current = _Indices(self, iter(self.sampler), self.skip)
+        inner = remaining_batches(self.sampler, self.offset) if self.offset else iter(self.sampler)
+        self.current = _Indices(self, inner, self.skip)
         return self.current
 
     def __len__(self) -> int:
@@ -114,10 +118,15 @@ class IndexSource:
     def check_digest(self, digest: int) -> None:
         if self.expected_digest is not None and digest != self.expected_digest:
             raise UsageError(
-                f"Sampler {self.name} did not repeat its order of epoch {self.epoch} after a failure. "
-                "Its order must depend only on its arguments, set_epoch() and identically seeded "
-                "random generators."
+                f"Sampler {self.name} did not repeat its order of epoch {self.epoch}. The dataset, "
+                "seed and batch size must be unchanged, and the order must depend only on the sampler's "
+                "arguments, set_epoch() and identically seeded random generators."
             )
+
+
+def digest_of(batches: Iterable[Any]) -> int:
+    """Return the running digest after the indices of `batches`."""
+    return functools.reduce(_extend_digest, batches, 0)
 
 
 def _extend_digest(digest: int, indices: Any) -> int:

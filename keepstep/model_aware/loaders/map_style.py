@@ -13,18 +13,33 @@ from typing import Any
 
 import torch
 
+from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.components import epoch_setter
+from keepstep.model_aware.loaders.epoch_split import (
+    RESIZABLE,
+    EpochSplit,
+    epoch_order,
+    sharding_sampler,
+    split_of,
+)
 from keepstep.model_aware.loaders.generators import with_pipeline_generators
-from keepstep.model_aware.loaders.indices import IndexSource
+from keepstep.model_aware.loaders.indices import IndexSource, digest_of
 from keepstep.model_aware.loaders.loader_workers import (
     LoaderWorkerDeath,
     WatchedIterator,
     children_ended,
     install_sigchld_handler,
 )
-from keepstep.model_aware.loaders.samplers import NO_BATCH, own_generators, sampler_chain, unsharded_warning
+from keepstep.model_aware.loaders.samplers import (
+    NO_BATCH,
+    batch_size_of,
+    changed_batch_size,
+    own_generators,
+    sampler_chain,
+    unsharded_warning,
+)
 from keepstep.worker.tensors import generators
 
 MAX_REBUILDS = 3  # per batch, after DataLoader workers die
@@ -66,6 +81,8 @@ class Cursor(DataCursor):
         self._started = False  # the iterator of `epoch` exists and has made its random draws
         self._origin = b""  # random state at the epoch's start, before iter()
         self._digest = 0
+        self._split: tuple[Any, ...] | None = None  # the EpochSplit of the batches that `batch` counts
+        self._batch_size: int | None = None
         self._seed: int | None = None
         self._reuses_seed = False  # persistent workers: no seed was drawn at this epoch's start
         self._deaths_seen = children_ended()
@@ -127,10 +144,10 @@ class Cursor(DataCursor):
         self._started = True
 
     def _end_epoch(self) -> None:
-        if self.batch == 0:
+        if self.batch == 0 and not self._source.offset:
             raise UsageError(NO_BATCH)
         self.epoch += 1
-        self.batch = 0
+        self.batch = self._source.offset = 0
         self._started = False
         if self._view._iterator is None:
             self._iterator = None
@@ -138,7 +155,7 @@ class Cursor(DataCursor):
     # ---- restoring ------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """Return the position as ints, bools and bytes. Takes under 10 us if the loader has no generators."""
+        """Return the position as plain data. Takes under 10 us if the loader has no generators."""
         return {
             "epoch": self.epoch,
             "batch": self.batch,
@@ -147,6 +164,9 @@ class Cursor(DataCursor):
             "seed": self._seed,
             "seed_is_older": self._reuses_seed,
             "trail": self._digest,
+            "offset": self._source.offset,
+            "split": self._split,
+            "batch_size": self._batch_size,
             "origin": self._origin,
             "generators": generators.capture_each(self._generators),
         }
@@ -169,8 +189,16 @@ class Cursor(DataCursor):
         self._seed, self._reuses_seed = state["seed"], state["seed_is_older"]
         self._digest = state["trail"]
         self._started = state["started"]
+        self._source.offset, self._split = state.get("offset", 0), state.get("split")
         if self._started:
-            self._rebuild(verify)
+            try:
+                self._rebuild(verify)
+            except UsageError:
+                if change := changed_batch_size(state.get("batch_size"), self.loader):
+                    raise UsageError(
+                        f"{change}. Change it back: another size requires {RESIZABLE}."
+                    ) from None
+                raise
         # Code other than the samplers may also draw from these generators, so rerunning the samplers is not
         # enough.
         generators.restore_each(state["generators"], self._generators)
@@ -184,7 +212,7 @@ class Cursor(DataCursor):
     def restart(self) -> None:
         """Move to the start of the first epoch, as after a warm-up. The global random state is unchanged."""
         self.close()
-        self.epoch = self.batch = self.batches_served = self._digest = 0
+        self.epoch = self.batch = self.batches_served = self._digest = self._source.offset = 0
         self._seed, self._origin = None, b""
         generators.restore_each(self._initial, self._generators)
 
@@ -235,6 +263,8 @@ class Cursor(DataCursor):
         view, source = self._view, self._source
         source.current = None
         source.epoch = self.epoch
+        split = split_of(source.sampler)
+        self._split, self._batch_size = split and tuple(split), batch_size_of(self.loader)
         if view.num_workers == 0:
             self._iterator = iter(view)
             return
@@ -264,6 +294,82 @@ class Cursor(DataCursor):
         if self.loader.num_workers > 0:
             view.__dict__["_get_iterator"] = lambda: WatchedIterator(view)
         return view
+
+    # ---- another world size or batch size -------------------------------------------------------
+
+    def resize_problem(self) -> str | None:
+        if split_of(self._source.sampler) is not None:
+            return None
+        name = type(sharding_sampler(self._source.sampler)).__name__
+        return f"the position of the {name} cannot be divided among other ranks. That requires {RESIZABLE}"
+
+    def resized(
+        self, state: dict[str, Any], saved_ranks: int, ranks: int, log: Callable[[str], None]
+    ) -> dict[str, Any]:
+        if "trail" not in state:
+            raise UsageError("the saved data position is not that of a DataLoader over a map-style dataset")
+        offset = state.get("offset", 0)
+        if (split := split_of(self._source.sampler)) is None:
+            if offset:
+                raise UsageError(
+                    f"epoch {state['epoch']} was resized, so the rest of it requires {RESIZABLE}"
+                )
+            return state
+        saved = EpochSplit(*state["split"]) if state.get("split") else None
+        if saved_ranks == ranks and (saved is None or saved.global_batch == split.global_batch):
+            return state
+        shards, uneven = divmod(split.shards * saved_ranks, ranks)
+        if uneven or (saved is not None and saved.shards != shards):
+            raise UsageError(
+                f"the sampler's num_replicas is {split.shards}, but it must change in proportion to the world size"
+            )
+        if saved is not None and saved.samples != split.samples:
+            raise UsageError(f"the dataset had {saved.samples} samples, but now has {split.samples}")
+        saved = self._verified_split(state, [saved] if saved else _likely_splits(split, shards))
+        offset = min(offset + state["batch"] * saved.global_batch, split.samples)
+        log(_describe_rest(state["epoch"], split.samples - offset, saved, split))
+        fresh = {"batch": 0, "trail": 0, "started": False, "seed": None, "seed_is_older": False}
+        return state | fresh | {"offset": offset, "split": tuple(split)}
+
+    def _verified_split(self, state: Mapping[str, Any], candidates: list[EpochSplit]) -> EpochSplit:
+        """Return the candidate with which this loader's order gives a rank the batches that `state` has seen."""
+        self._set_epoch(state["epoch"])
+        order = epoch_order(self._source.sampler)[state.get("offset", 0) :]
+        for split in candidates:
+            consumed = order[: state["batch"] * split.global_batch]
+            digests = (digest_of(split.batches(consumed, shard)) for shard in range(split.shards))
+            if not state["batch"] or state["trail"] in digests:
+                return split
+        unchanged = "seed" if state.get("split") else "seed, and the batch size per rank or in total"
+        raise UsageError(
+            f"{self._source.name} does not repeat the saved batches of epoch {state['epoch']}, so the remaining "
+            f"samples are unknown. Keep the dataset, the sampler and its {unchanged}"
+        )
+
+
+def _likely_splits(split: EpochSplit, shards: int) -> list[EpochSplit]:
+    """Guess the split of a checkpoint from release 0.2.0, which lacks it: the local or global batch was kept."""
+    total = split.global_batch
+    sizes = {
+        total // split.shards,
+        *range((total - split.shards) // shards, (total + split.shards) // shards + 1),
+    }
+    return [
+        split._replace(shards=shards, global_batch=size * shards, equalize=split.equalize or "pad")
+        for size in sorted(sizes)
+        if size > 0
+    ]
+
+
+def _describe_rest(epoch: int, rest: int, saved: EpochSplit, split: EpochSplit) -> str:
+    text = f"epoch {epoch} continues with its remaining {counted(rest, 'sample')}"
+    if extra := split.length(rest) - rest:
+        text += f", of which padding repeats {extra}" if extra > 0 else f", of which drop_last omits {-extra}"
+    if saved.global_batch == split.global_batch:
+        return text
+    return (
+        f"warning: the global batch changes from {saved.global_batch} to {split.global_batch} samples; {text}"
+    )
 
 
 def _check_reiterable(samplers: list[Any]) -> None:

@@ -42,6 +42,18 @@ def sampler_chain(loader: Any) -> list[Any]:
     return found
 
 
+def batch_size_of(loader: Any) -> int | None:
+    """Return the batch size that a loader's batch sampler declares, if any."""
+    size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+    return size if type(size) is int else None
+
+
+def changed_batch_size(saved: int | None, loader: Any) -> str | None:
+    """Describe how the loader's batch size differs from that of a saved position, if it is known to."""
+    size = batch_size_of(loader)
+    return f"the batch size changed from {saved} to {size}" if saved and size and saved != size else None
+
+
 def own_generators(loader: Any, samplers: Sequence[Any]) -> list[Any]:
     """Return the distinct random generators that are attributes of the loader or its samplers."""
     found: list[Any] = []

@@ -18,7 +18,13 @@ from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.checksum import Checksum
 from keepstep.model_aware.loaders.components import epoch_setter, is_map_loader, is_prepared, is_torch_loader
 from keepstep.model_aware.loaders.loader_rng import LoaderRng
-from keepstep.model_aware.loaders.samplers import NO_BATCH, sampler_chain, unsharded_warning
+from keepstep.model_aware.loaders.samplers import (
+    NO_BATCH,
+    batch_size_of,
+    changed_batch_size,
+    sampler_chain,
+    unsharded_warning,
+)
 from keepstep.model_aware.loaders.source import DataSource
 
 SNAPSHOT_INTERVAL = 8  # batches; a restore verifies between one and two intervals
@@ -137,6 +143,7 @@ class StreamCursor(DataCursor):
             return position
         return position | {
             "checksum": self._checksum.value,
+            "batch_size": batch_size_of(self.loader),
             "origin": self._origin,
             "first_origin": self._first_origin if self.epoch else None,
             "snapshot": self._snapshots[0],
@@ -168,9 +175,10 @@ class StreamCursor(DataCursor):
         if self._persistent:
             self._first_origin = state["first_origin"] or self._origin
         if not self._seek(state):
+            cause = changed_batch_size(state.get("batch_size"), self.loader)
             self._on_inexact(
                 f"the data source did not repeat its first {state['batch']} batches of epoch {self.epoch}, so "
-                "samples may be repeated or skipped: seed its shuffling, or complete its state_dict"
+                f"samples may be repeated or skipped: {cause or 'seed its shuffling, or complete its state_dict'}"
             )
             self._rewind(state, state["origin"], state["snapshot"])
             self._skip_to(state["batch"])

@@ -97,6 +97,7 @@ class Loop:
             self.mirror,
             set_position=self.set_position,
             step_start=self._rewind_for_good,
+            cursor=cursor,
         )
         self._guard = UpdateGuard(session, self.mirror)
         self.recovery = Recovery(

@@ -287,6 +287,7 @@ class ReplicaChecker:
     def after_copy(self, step: int, extras: bytes, source: dict[str, Any]) -> None:
         """Correct the copy with the lost rank's replicated extras, after its record is loaded."""
         restored = {*self._protected.diverged.names, *self._recorder.recorded_buffers}
+        restored.update(source.get("replaced", ()))  # after a resize, the extras describe other shards
         differed = self._extras.apply(extras, source["base"], restored)
         self._inventory.watch_frozen()
         self._bases = {step: source["base"]}
