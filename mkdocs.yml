@@ -78,6 +78,7 @@ nav:
       - guides/model-aware/training-script.md
       - guides/model-aware/state.md
       - guides/model-aware/data-loading.md
+      - guides/model-aware/resizing.md
       - guides/model-aware/outputs.md
       - guides/model-aware/gpus.md
       - guides/model-aware/unsupported.md

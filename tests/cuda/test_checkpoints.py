@@ -5,6 +5,7 @@ from pathlib import Path
 from keepstep.ledger.checkpoints import list_checkpoints
 from tests.cuda.lane import Lane
 from tests.integration import jobs
+from tests.integration.resized_jobs import SCRIPT, by_hand, reported
 from tests.support.checkpoints import assert_continues
 
 PROGRAM = (str(jobs.SCRIPT.with_name("checkpointed.py")), "ddp", "fsdp", "--backend", "auto", "--until", "10")
@@ -21,3 +22,15 @@ def test_job_resumes_from_its_own_checkpoint_and_from_a_survivors(lane: Lane, tm
     assert third.status == 0, third.output
     runs = [job.reports for job in (first, second, third)]
     assert_continues(lane.baseline(PROGRAM, 2).reports, runs, [0, 3, 8])
+
+
+def test_shards_and_device_generators_load_on_more_ranks(lane: Lane, tmp_path: Path) -> None:
+    arguments = ("ddp", "fsdp", "--global-batch", "10", "--backend", "cpu:gloo,cuda:nccl")
+    saving = ["--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "3steps"]
+    runs = []
+    for ranks, until in [(2, 4), (3, 6)]:
+        job = lane.run((SCRIPT, *arguments), ranks=ranks, extra=["--until", str(until)], options=saving)
+        assert job.status == 0, job.output
+        runs.append(job.reports)
+    phases = [(2, 3), (3, 6)]
+    assert reported(runs, phases) == by_hand(tmp_path / "plain", arguments, phases)

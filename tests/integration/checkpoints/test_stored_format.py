@@ -19,10 +19,12 @@ pytestmark = pytest.mark.integration
 SAMPLE = Path(__file__).with_name("format_1")
 
 
-def resume(tmp_path: Path, width: int) -> jobs.FinishedJob:
+def resume(tmp_path: Path, width: int, ranks: int = 2) -> jobs.FinishedJob:
     shutil.unpack_archive(SAMPLE / "checkpoint.tar.gz", tmp_path / "saved", filter="data")
     options = ["--checkpoint-dir", str(tmp_path / "saved")]
-    return jobs.run_job(tmp_path / "run", [str(SAMPLE / "train.py"), str(width)], ranks=2, options=options)
+    return jobs.run_job(
+        tmp_path / "run", [str(SAMPLE / "train.py"), str(width)], ranks=ranks, options=options
+    )
 
 
 def test_stored_checkpoint_resumes_with_all_its_state(tmp_path):
@@ -30,6 +32,14 @@ def test_stored_checkpoint_resumes_with_all_its_state(tmp_path):
     assert job.status == 0, job.output + job.worker_log()
     reported = [{line.step: dict(line.values) for line in job.reports.lines[rank]} for rank in range(2)]
     assert reported == [{4: values} for values in json.loads((SAMPLE / "step-4.json").read_text())]
+
+
+def test_stored_checkpoint_resumes_on_one_rank(tmp_path):
+    job = resume(tmp_path, width=3, ranks=1)
+    assert job.status == 0, job.output + job.worker_log()
+    assert "epoch 1 continues with its remaining 16 samples" in job.output
+    [line], (saved, _) = job.reports.lines[0], json.loads((SAMPLE / "step-4.json").read_text())
+    assert (line.step, line.values["lr"]) == (4, saved["lr"])
 
 
 def test_another_model_ends_the_job_and_keeps_the_checkpoint(tmp_path):
