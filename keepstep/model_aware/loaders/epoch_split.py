@@ -112,6 +112,8 @@ def split_of(sampler: Any) -> EpochSplit | None:
     if not _iterates_as(inner, DistributedSampler):
         return None
     batched, shards = inner is not sampler, int(inner.num_replicas)
+    if abs(inner.total_size - len(inner.dataset)) >= shards:
+        return None  # the script has shortened or lengthened its epochs
     return EpochSplit(
         samples=len(inner.dataset),
         shards=shards,

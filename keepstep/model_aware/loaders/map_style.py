@@ -309,6 +309,8 @@ class Cursor(DataCursor):
         if "trail" not in state:
             raise UsageError("the saved data position is not that of a DataLoader over a map-style dataset")
         offset = state.get("offset", 0)
+        if split_of(self._source.sampler) is not None:
+            self._set_epoch(state["epoch"])  # it may also set the batch size
         if (split := split_of(self._source.sampler)) is None:
             if offset:
                 raise UsageError(
@@ -333,7 +335,6 @@ class Cursor(DataCursor):
 
     def _verified_split(self, state: Mapping[str, Any], candidates: list[EpochSplit]) -> EpochSplit:
         """Return the candidate with which this loader's order gives a rank the batches that `state` has seen."""
-        self._set_epoch(state["epoch"])
         order = epoch_order(self._source.sampler)[state.get("offset", 0) :]
         for split in candidates:
             consumed = order[: state["batch"] * split.global_batch]

@@ -46,7 +46,14 @@ def sessions(folder, ranks, build):
         segment = WorkerSegment.create(str(folder / f"{rank}-of-{ranks}"), 0, 1 << 20)
         recorder = StateRecorder(segment, protected, 1 << 16, checks)
         yield Mock(
-            rank=rank, world_size=ranks, protected=protected, recorder=recorder, checks=checks, store=store
+            rank=rank,
+            world_size=ranks,
+            protected=protected,
+            recorder=recorder,
+            checks=checks,
+            store=store,
+            warming_up=False,
+            checkpoints=Mock(to_load=None),
         )
         dist.destroy_process_group()
 

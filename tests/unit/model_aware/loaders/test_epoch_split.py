@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from keepstep.errors import UsageError
 from keepstep.model_aware.loaders.epoch_split import GlobalBatchSampler, remaining_batches
@@ -119,6 +119,25 @@ def test_changed_batch_size_continues_with_the_next_sample():
 def test_changed_batch_size_is_named_for_another_sampler():
     with pytest.raises(UsageError, match="the batch size changed from 3 to 5"):
         Cursor(DataLoader(DATA, 5, shuffle=True)).restore(saved_after(DataLoader(DATA, 3, shuffle=True), 4))
+
+
+def test_batch_size_that_follows_the_epoch_is_not_a_change():
+    class Growing(BatchSampler):
+        def set_epoch(self, epoch):
+            self.batch_size = 25 + epoch
+
+    old, new = (
+        Cursor(DataLoader(DATA, batch_sampler=Growing(DistributedSampler(DATA, 2, 0), 25, False)), 2)
+        for _ in range(2)
+    )
+    read(old, 3)
+    assert new.resized(old.state(), 2, 2, print) == old.state()
+
+
+def test_sampler_with_a_shortened_epoch_cannot_be_resized():
+    sampler = DistributedSampler(DATA, 2, 0, drop_last=True)
+    sampler.num_samples, sampler.total_size = 10, 20
+    assert Cursor(DataLoader(DATA, sampler=sampler)).resize_problem()
 
 
 class Numbers(IterableDataset):
