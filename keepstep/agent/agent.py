@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from dataclasses import replace
 from typing import Any
 
 from keepstep.agent.adoption import Adoption
@@ -291,7 +292,8 @@ class Agent:
         try:
             self._dirs.make_segments(spec.job, config.node)
             self._begin(spec)
-            self._notify(f"{config.node} joined job {spec.job} with {spec.world_size} ranks", "info")
+            size = f"{'up to ' if spec.min_nodes else ''}{spec.world_size} ranks"
+            self._notify(f"{config.node} joined job {spec.job} with {size}", "info")
         except (OSError, ValueError) as error:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
@@ -358,7 +360,7 @@ class Agent:
             self._workers.start(
                 action.worker,
                 action.slot,
-                self._spec,
+                replace(self._spec, world_size=action.world_size or self._spec.world_size),
                 segments,
                 self._socket.path,
                 rank=action.rank,

@@ -129,7 +129,7 @@ class CheckpointService:
                 self._hold = checkpoints.hold(directory, self._spec.run)
         match request:
             case FindCheckpoints():
-                return self._find(directory, request.serial)
+                return self._find(directory, request)
             case CommitCheckpoint():
                 self._commit(directory, request)
                 # Deleting can take long, and a job that is stopping has no time for it.
@@ -142,14 +142,17 @@ class CheckpointService:
                 write_progress(directory, progress, self._spec.run)
         return None
 
-    def _find(self, directory: Path, serial: int) -> CheckpointsFound:
+    def _find(self, directory: Path, request: FindCheckpoints) -> CheckpointsFound:
         run = self._spec.run
         directory.mkdir(parents=True, exist_ok=True)
         if checkpoints.other_runs(directory, run):
             raise ValueError("another running job is using it. Give each job its own directory")
         with contextlib.suppress(OSError):
             checkpoints.discard_incomplete(directory, run=run)
-        entries = checkpoints.list_checkpoints(directory, run=run)[:MAX_LISTED]
+        if request.abandon:
+            checkpoints.abandon(directory)
+        listed = checkpoints.list_checkpoints(directory, run=run)
+        entries = [entry for entry in listed if not entry.abandoned][:MAX_LISTED]
         usable = next((entry for entry in entries if entry.newer or not entry.problem), None)
         if usable is not None and usable.newer:
             raise ValueError(usable.problem)
@@ -160,7 +163,7 @@ class CheckpointService:
             for one in entries
         )
         return CheckpointsFound(
-            node=self._node, serial=serial, checkpoints=found, progress=read_progress(directory)
+            node=self._node, serial=request.serial, checkpoints=found, progress=read_progress(directory)
         )
 
     def _commit(self, directory: Path, request: CommitCheckpoint) -> None:
@@ -170,7 +173,7 @@ class CheckpointService:
             request.name,
             step=request.step,
             lineage=request.lineage,
-            world_size=self._job.world_size,
+            world_size=request.world_size or self._job.world_size,
             mode=request.mode,
             job=self._job.job,
         )

@@ -82,7 +82,7 @@ class WorkerService:
         link.send(
             Welcome(
                 job=spec.job,
-                world_size=spec.world_size,
+                world_size=worker.world_size or spec.world_size,
                 orphan_timeout_s=spec.orphan_timeout_s,
                 advertise=self._advertise,
                 **spec.worker_settings(),

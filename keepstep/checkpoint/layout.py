@@ -12,12 +12,13 @@ from pathlib import Path
 MANIFEST = "manifest.json"
 DRAFT = "manifest.draft"  # written by the last rank, and turned into the manifest by the commit
 PROGRESS = "progress.json"  # beside the checkpoints
+ABANDONED = "ABANDONED"  # an empty file: training went on without this checkpoint, which must not be resumed
 SUMS = "SHA256SUMS"
 DCP_METADATA = ".metadata"
 DCP_METADATA_CLAIM = ".metadata.claim"
 
 _OWN_FILE = re.compile(
-    r"(manifest\.(json|draft)|SHA256SUMS|\.metadata(\.claim)?|rank-\d+\.(json|state)|[0-9a-f]{32}\.distcp)"
+    r"(manifest\.(json|draft)|SHA256SUMS|ABANDONED|\.metadata(\.claim)?|rank-\d+\.(json|state)|[0-9a-f]{32}\.distcp)"
     r"((\.[0-9a-f]{8})?\.tmp)?"
 )
 
@@ -45,6 +46,11 @@ def _marker(path: Path) -> Path:
 def is_own_directory(path: Path) -> bool:
     """Return whether Keepstep created this directory under this name. It deletes no others."""
     return not os.path.islink(path) and os.path.lexists(_marker(path))
+
+
+def disown(path: Path) -> None:
+    """Leave a checkpoint to the user, so that it is never deleted. Raises OSError."""
+    _marker(path).unlink(missing_ok=True)
 
 
 def create(path: Path) -> None:

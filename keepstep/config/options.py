@@ -84,6 +84,8 @@ class RunOptions(WorkerSettings):
     """The validated options of `keepstep run` and `keepstep controller`.
 
     Attributes:
+        world_size, nnodes: The largest, if the job has a range of nodes.
+        min_nodes: The lower end of that range; 0 if the size is fixed.
         job_named: Whether the user chose the job name.
         endpoint: Where nodes reach the controller; None for a single-node job.
         bind: Where the controller listens.
@@ -96,6 +98,7 @@ class RunOptions(WorkerSettings):
     launch: Launch
     world_size: int
     nnodes: int
+    min_nodes: int = 0
     node_rank: int
     ranks_per_node: int
     spares: int
@@ -163,7 +166,12 @@ def resolve_run_options(
         raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
     if not controller_only:  # a controller's machine need not have the script
         check_script(script, launch)
-    nnodes, per_node, spares = settings["nnodes"], settings["nproc_per_node"], settings["spares"]
+    nnodes, per_node, spares = settings["nnodes"].most, settings["nproc_per_node"], settings["spares"]
+    min_nodes = settings["nnodes"].least if settings["nnodes"].least < nnodes else 0
+    if min_nodes and settings["mode"] == "observe":
+        raise UsageError(
+            f"--nnodes {settings['nnodes']} cannot be used with --mode observe, which never changes a job"
+        )
     endpoint, known_rank = (None, 0) if controller_only else _rendezvous(settings, given, nnodes, environ)
     node_rank = 1 if known_rank is None else known_rank
     bind = settings["bind"] or endpoint or Endpoint(LOOPBACK, settings["controller_port"])
@@ -197,6 +205,7 @@ def resolve_run_options(
         launch=launch,
         world_size=nnodes * per_node,
         nnodes=nnodes,
+        min_nodes=min_nodes,
         node_rank=node_rank,
         ranks_per_node=per_node,
         spares=spares,
@@ -283,12 +292,14 @@ def _rendezvous(
             raise UsageError(f"--master-addr and --master-port {error}") from None
     if endpoint is None:
         raise UsageError(
-            f"--nnodes {nnodes} needs --rdzv-endpoint HOST:PORT: the address of node 0, the same on every node"
+            f"--nnodes {settings['nnodes']} needs --rdzv-endpoint HOST:PORT: the address of node 0, the same on every node"
         )
     if endpoint.port == 0:
         raise UsageError("--rdzv-endpoint needs a fixed port, not 0")
     if node_rank is None and not settings["spare_node"]:
-        node_rank = find_node_rank(endpoint, nnodes, environ, binds=settings["bind"] is not None)
+        node_rank = find_node_rank(
+            endpoint, max(2, settings["nnodes"].least), environ, binds=settings["bind"] is not None
+        )
     if node_rank == 0 and settings["spare_node"]:
         raise UsageError("node 0 must run ranks: use --spare-node on other nodes only")
     return endpoint, node_rank
@@ -307,7 +318,7 @@ def _node(
     slots = settings["slots"]
     if slots is None:
         slots = per_node + spares if alone else per_node
-    spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"]
+    spare = settings["spare_node"] or (node_rank or 0) >= settings["nnodes"].most
     if alone and per_node + spares > slots:
         raise UsageError(
             f"{counted(per_node, 'rank')} and {counted(spares, 'spare')} need {per_node + spares} "

@@ -204,14 +204,26 @@ def streams(text: str) -> str:
     return text
 
 
-def nodes(text: str) -> int:
-    """Parse torchrun's --nnodes. An elastic MIN:MAX range is rejected."""
-    least, colon, most = text.partition(":")
-    if colon and least.strip() != most.strip() and least.strip().isdecimal() and most.strip().isdecimal():
-        raise ValueError(
-            f"must be a single number, not {text}: the world size is fixed, and spares replace a lost node"
-        )
-    return int(integer(1, MAX_RANKS)(least.strip() if colon else text))
+@dataclass(frozen=True, slots=True)
+class NodeRange:
+    """The value of --nnodes. The two numbers are equal for a job of fixed size."""
+
+    least: int
+    most: int
+
+    def __str__(self) -> str:
+        return str(self.most) if self.least == self.most else f"{self.least}:{self.most}"
+
+
+def nodes(text: str) -> NodeRange:
+    """Parse torchrun's --nnodes: N or MIN:MAX."""
+    parts = text.split(":")
+    if len(parts) > 2 or (len(parts) == 2 and not all(map(str.strip, parts))):
+        raise ValueError(f"must be N or MIN:MAX, not {quoted(text)}")
+    least, most = (int(integer(1, MAX_RANKS)(part)) for part in (parts[0], parts[-1]))
+    if least > most:
+        raise ValueError(f"must be MIN:MAX with the smaller number first, not {quoted(text)}")
+    return NodeRange(least, most)
 
 
 def endpoint(text: str) -> Endpoint:

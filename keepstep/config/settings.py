@@ -158,7 +158,7 @@ SETTINGS = (
         parse=parsers.nodes,
         metavar="N",
         default_text="1",
-        description="Number of nodes that run ranks.",
+        description="Number of nodes that run ranks, or MIN:MAX to shrink and grow with the available nodes.",
         torchrun=True,
         failover=True,
     ),

@@ -160,6 +160,11 @@ class JobMetrics:
             state.add_metric([name], snapshot["state"] == name)
         yield state
         yield GaugeMetricFamily("keepstep_world_size", "Number of ranks in the job.", snapshot["world_size"])
+        yield GaugeMetricFamily(
+            "keepstep_world_size_max",
+            "Number of ranks on the largest number of nodes that --nnodes allows.",
+            max(snapshot.get("size_range") or [snapshot["world_size"]]),
+        )
         number = snapshot["generation"]
         yield GaugeMetricFamily(
             "keepstep_generation",

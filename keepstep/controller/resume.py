@@ -24,7 +24,7 @@ from keepstep.wire.messages import JobSpec
 SAME_CLOCK_S = 1.0  # smaller differences come from write latency or wall clock adjustments
 
 # Fields that identify a job. The others (spares, mode, limits) may change on resume.
-_IDENTITY = ("script", "args", "world_size", "launch")
+_IDENTITY = ("script", "args", "world_size", "min_nodes", "launch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,6 +34,7 @@ class StartWorker:
     Attributes:
         bootstrap: How it prepares for transparent mode. "rank" installs the hooks, "restart" also waits for
             its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
+        world_size: The current size of a job with a range of nodes; 0: that of its `JobSpec`.
     """
 
     worker: int
@@ -44,6 +45,7 @@ class StartWorker:
     master_addr: str = ""
     restart_count: int = 0
     bootstrap: Literal["", "rank", "restart", "spare"] = ""
+    world_size: int = 0
 
 
 @message("StandBy")
@@ -252,12 +254,22 @@ class SaveCheckpoint:
         serial: Identifies the request, which may be repeated.
         multiple_of: Wait for a step count that is a multiple of this.
         stop: All ranks stop training at the saved step.
+        grows: They stop to restart on more nodes, and the job does not end.
     """
 
     worker: int
     serial: int
     multiple_of: int = 1
     stop: bool = False
+    grows: bool = False
+
+
+@message("ContinueTraining")
+class ContinueTraining:
+    """Tell a rank not to wait after the save `name`, because the job does not grow after all."""
+
+    worker: int
+    name: str
 
 
 @message("RescueCheckpoint")
@@ -282,10 +294,14 @@ class DeliverSignal:
 
 @message("FindCheckpoints")
 class FindCheckpoints:
-    """Tell an agent to delete incomplete checkpoints and list the others. It replies with `CheckpointsFound`."""
+    """Tell an agent to delete incomplete checkpoints and list the others. It replies with `CheckpointsFound`.
+
+    With `abandon`, it first marks them all as abandoned. Such checkpoints are never listed.
+    """
 
     node: str
     serial: int
+    abandon: bool = False
 
 
 @message("CommitCheckpoint")
@@ -297,6 +313,7 @@ class CommitCheckpoint:
     step: int
     lineage: str
     mode: str
+    world_size: int = 0  # 0: that of the `JobSpec`
 
 
 @message("DiscardCheckpoint")
@@ -361,6 +378,7 @@ Action = (
     | SetProtected
     | KillWorker
     | SaveCheckpoint
+    | ContinueTraining
     | RescueCheckpoint
     | DeliverSignal
     | FindCheckpoints
@@ -380,6 +398,7 @@ FOR_ONE_WORKER = (
     ServeMigration,
     Prepare,
     SaveCheckpoint,
+    ContinueTraining,
     RescueCheckpoint,
     DeliverSignal,
 )

@@ -50,6 +50,7 @@ RULES = {
     "proof": TimeoutRule(30.0, steps=4, copies=0.25),
     "switch": TimeoutRule(60.0, steps=10, copies=1),
     "setup": TimeoutRule(3600.0),
+    "resize": TimeoutRule(30.0),  # torchrun's last_call_timeout
 }
 DRAIN = TimeoutRule(20.0, steps=15, copies=1, startups=1.5)
 

@@ -37,6 +37,7 @@ from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.policy.explain import value_thresholds
+from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
@@ -227,6 +228,8 @@ class _Job:
             log_line(warning, "warning")
         job = self.controller.spec.job
         size = f"{counted(options.world_size, 'rank')}, {counted(options.spares, 'spare')}"
+        if options.min_nodes:
+            size = f"{options.min_nodes * options.ranks_per_node} to {size}"
         log_line(f"job {job}: {size}, {self._mode}, run directory {self._run_dir.path}")
         if self._resumed is not None:
             count = len(self._resumed.entries)
@@ -447,6 +450,8 @@ def _machine_config(options: RunOptions) -> JobConfig:
         stop_grace_s=options.stop_grace_s,
         observe=options.mode == "observe",
         nodes=options.nnodes,
+        min_nodes=options.min_nodes,
+        resize_wait_s=options.timeouts.get("resize", RULES["resize"].minimum_s),
         ranks_per_node=options.ranks_per_node,
         replace_unit=options.replace_unit,
         policy=options.policy,
@@ -473,6 +478,7 @@ def _spec(options: RunOptions) -> JobSpec:
         world_size=options.world_size,
         ranks_per_node=options.ranks_per_node,
         spares=options.spares,
+        min_nodes=options.min_nodes,
         launch=options.launch,
         fill_grace_s=options.fill_grace_s,
         tee=options.tee,
@@ -491,6 +497,11 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
     lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
     again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)
     count = counted(len(incidents), "incident")
-    what = f"{count}, {counted(lost, 'step')} lost, {again} recomputed" if incidents else "no incident"
+    is_bound = lost and any(loss_is_upper_bound(incident.get("evidence") or {}) for incident in incidents)
+    what = (
+        f"{count}, {'at most ' if is_bound else ''}{counted(lost, 'step')} lost, {again} recomputed"
+        if incidents
+        else "no incident"
+    )
     ended = "finished" if code == 0 else f"ended with exit code {code}"
     return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; ledger head {head[:16]}"

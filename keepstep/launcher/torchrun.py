@@ -14,11 +14,11 @@ def torchrun_command(options: RunOptions) -> list[str]:
     """Return the torchrun command for the same job, without spares, a ledger or recovery."""
     how = {"script": [], "module": ["--module"], "program": ["--no-python"]}[options.launch]
     where = ["--standalone"]
-    if options.endpoint is not None and options.rank_inferred and options.nnodes > 1:
+    if options.endpoint is not None and (options.rank_inferred or options.min_nodes) and options.nnodes > 1:
         where = [
             *(
                 "--nnodes",
-                str(options.nnodes),
+                f"{options.min_nodes}:{options.nnodes}" if options.min_nodes else str(options.nnodes),
                 "--rdzv-backend",
                 "c10d",
                 "--rdzv-endpoint",

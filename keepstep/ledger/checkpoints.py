@@ -33,6 +33,7 @@ class ListedCheckpoint:
     Attributes:
         problem: Why the manifest cannot be used. If it is set, only `name` and `newer` are meaningful.
         newer: The checkpoint may be intact: its format is newer, or permission is denied. Do not skip it.
+        abandoned: Training went on without it, with another world size.
     """
 
     name: str
@@ -45,6 +46,7 @@ class ListedCheckpoint:
     sequence: int = 0
     problem: str = ""
     newer: bool = False
+    abandoned: bool = False
 
 
 def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedCheckpoint]:
@@ -75,10 +77,13 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedC
 
 def describe_checkpoint(path: Path) -> ListedCheckpoint:
     """Return what the manifest at `path` says, or why it cannot be used."""
+    abandoned = os.path.lexists(path / layout.ABANDONED)
     try:
         manifest = read_manifest(path)
     except (DamagedError, IncompatibleError) as error:
-        return ListedCheckpoint(path.name, problem=str(error), newer=isinstance(error, IncompatibleError))
+        return ListedCheckpoint(
+            path.name, problem=str(error), newer=isinstance(error, IncompatibleError), abandoned=abandoned
+        )
     return ListedCheckpoint(
         path.name,
         step=manifest.step,
@@ -88,6 +93,7 @@ def describe_checkpoint(path: Path) -> ListedCheckpoint:
         job=manifest.job,
         size_bytes=manifest.size_bytes,
         sequence=manifest.sequence,
+        abandoned=abandoned,
     )
 
 
@@ -148,6 +154,16 @@ def prune(directory: Path, keep: int, *, run: str = "") -> None:
             layout.remove(directory / entry.name)
         elif not entry.problem:
             kept += 1
+
+
+def abandon(directory: Path) -> None:
+    """Mark all checkpoints as abandoned. The newest may be the only copy of much training, so it is never pruned."""
+    entries = [entry for entry in list_checkpoints(directory) if not entry.abandoned]
+    if newest := next((entry for entry in entries if not entry.problem), None):
+        layout.disown(directory / newest.name)
+    for entry in reversed(entries):  # after a crash, an older one must not be taken for the newest
+        (directory / entry.name / layout.ABANDONED).touch()
+        layout.sync(directory / entry.name)
 
 
 def discard(directory: Path, name: str) -> None:

@@ -36,6 +36,7 @@ def live_status(
         "started_s": started_s,
         "ended_s": None,
         "world_size": snapshot["world_size"],
+        "size_range": snapshot.get("size_range"),
         "generation": snapshot["generation"],
         # Ignore replacements that have no state yet, so that the job's step does not drop to 0.
         "step": min((item["step"] for item in rank_rows if item["step"]), default=0),
@@ -146,6 +147,8 @@ def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
         elif entry.kind == "generation":
             generation = body
             verification = verification.after_restart() if body.get("fresh") else verification
+        elif entry.kind == "note" and body.get("about") == "resize":
+            job["world_size"] = body["world_size"]
         elif entry.kind == "note" and body.get("about") == "mode":
             mode = body
         elif entry.kind == "note" and body.get("about") == "verification":
@@ -165,6 +168,7 @@ def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
         "started_s": job.get("started_s"),
         "ended_s": end.get("ended_s"),
         "world_size": job.get("world_size", 0),
+        "size_range": job.get("size_range"),
         "generation": generation.get("number"),
         "step": steps,
         "published": steps,

@@ -196,6 +196,7 @@ class CommitCoordinator:
             self._script.tensors.after_update(optimizer)
         self._check_communication(optimizer)
         self._faults.at("block_end")
+        self._state_reports.count_prior_updates(optimizer)
         if not self._uses_barriers:
             session.segment.step += 1
             session.segment.enter(Phase.STEP)

@@ -261,7 +261,9 @@ class JobSpec(WorkerSettings):
     """Everything that an agent needs to start the job's workers.
 
     Attributes:
+        world_size: The largest, if the job has a range of nodes. `StartWorker` has the current one.
         ranks_per_node: As requested at launch, even if ranks move later. 0 puts all ranks on one node.
+        min_nodes: The lower end of the range of nodes; 0 if the size is fixed.
         launch: "script" (a Python file), "module" (python -m) or "program" (run directly).
         fill_grace_s: The delay between SIGTERM and SIGKILL when a backfill job is preempted.
         tee: torchrun's `-t` value ("0" to "3", or per slot as in "0:1,1:3").
@@ -277,6 +279,7 @@ class JobSpec(WorkerSettings):
     args: tuple[str, ...]
     world_size: int
     ranks_per_node: int = 0
+    min_nodes: int = 0
     spares: int = 0
     launch: Literal["script", "module", "program"] = "script"
     orphan_timeout_s: float = 600.0

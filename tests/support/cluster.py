@@ -167,6 +167,7 @@ class Cluster:
         script: Sequence[str],
         *,
         nodes: int = 2,
+        min_nodes: int = 0,
         ranks_per_node: int = 2,
         spares: int = 0,
         options: Sequence[str] = (),
@@ -186,7 +187,8 @@ class Cluster:
         # fmt: off
         self._command = [
             sys.executable, "-m", "keepstep", "controller", "--bind", bind, "--run", str(self.run.path),
-            "--job", self.job, "--nnodes", str(nodes), "--nproc-per-node", str(ranks_per_node),
+            "--job", self.job, "--nnodes", f"{min_nodes}:{nodes}" if min_nodes else str(nodes),
+            "--nproc-per-node", str(ranks_per_node),
             "--spares", str(spares), *options, *script,
         ]
         # fmt: on

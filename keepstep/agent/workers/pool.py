@@ -96,6 +96,7 @@ class WorkerProcess:
     stacks: Path
     process: Process
     placement: WorkerPlacement | None = None  # unknown if it was adopted
+    world_size: int = 0  # with which it was started; 0 if an earlier release did that
     link: WorkerConnection | None = None
     python_pid: int | None = None
     suspected_since_s: float | None = None
@@ -234,7 +235,13 @@ class NodeWorkers:
             segment_path.unlink()
             raise
         worker = WorkerProcess(
-            number=number, slot=slot, segment=segment, stacks=stacks, process=process, placement=placement
+            number=number,
+            slot=slot,
+            segment=segment,
+            stacks=stacks,
+            process=process,
+            placement=placement,
+            world_size=spec.world_size,
         )
         self._workers[number] = worker
         return worker
@@ -247,6 +254,7 @@ class NodeWorkers:
         if not has_room_for(memory_bytes * (spec.ranks_per_node or spec.world_size)):
             warn_of_cold_start(number, f"there is no room for another {memory_bytes >> 20} MiB per rank")
             return
+        spec = replace(spec, world_size=worker.world_size)
         placement = replace(worker.placement, rank=None, bootstrap="spare")
         command, cpus = starter_command_line(spec, placement), self._cpus.get(worker.slot, ())
         assert command is not None
@@ -278,6 +286,7 @@ class NodeWorkers:
             self._workers[number] = WorkerProcess(
                 number=number,
                 slot=known.slot,
+                world_size=known.world_size,
                 segment=segment,
                 stacks=stacks,
                 process=process,
@@ -298,6 +307,7 @@ class NodeWorkers:
                     status=worker.process.status,
                     python_pid=worker.python_pid,
                     died_in=worker.died_in,
+                    world_size=worker.world_size,
                 )
             )
             for worker in self._workers.values()

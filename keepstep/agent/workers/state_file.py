@@ -44,6 +44,7 @@ class SavedWorker:
     status: int | None = None
     python_pid: int | None = None
     died_in: int | None = None
+    world_size: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,6 +50,7 @@ def list_(
         facts = (
             f"step {entry.step}, {counted(entry.world_size, 'rank')}, {entry.mode}, {size(entry.size_bytes)}"
         )
+        facts += ", abandoned in a resize" if entry.abandoned else ""
         echo(f"{entry.name}: {entry.problem or f'{facts}, job {entry.job}'}")
 
 

@@ -70,8 +70,9 @@ def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -
         # The ranks may still be training, so the command must not repeat its side effects.
         spec = read_job_file(run_dir)[0]
         script, args, launch = spec.script, spec.args, spec.launch
+        nodes = spec.world_size // spec.ranks_per_node
         chosen = {
-            "nnodes": spec.world_size // spec.ranks_per_node,
+            "nnodes": f"{spec.min_nodes}:{nodes}" if spec.min_nodes else nodes,
             "nproc_per_node": spec.ranks_per_node,
             "tee": spec.tee,
             "redirects": spec.redirects,

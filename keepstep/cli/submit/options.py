@@ -40,7 +40,12 @@ def _own(name: str, metavar: str, description: str, unset: str = "") -> Flag:
 
 
 _OWN_FLAGS = (
-    _own("nodes", "N", "Number of nodes that run ranks.", "1"),
+    _own(
+        "nodes",
+        "N",
+        "Number of nodes that run ranks. MIN:MAX requests MAX, and trains on as few as MIN.",
+        "1",
+    ),
     _own("spare-nodes", "N", "Number of further nodes that hold only spares.", "0"),
     _own("gpus-per-node", "N", "GPUs to request for each node. Slurm also takes TYPE:N.", "0"),
     _own("nproc-per-node", "N", "Ranks per node.", "one per GPU, or 1"),
@@ -131,7 +136,7 @@ def resolve_submission(
     return Submission(
         name=name or _generated_name(script),
         named=bool(name),
-        nodes=nodes,
+        nodes=nodes.most,
         spare_nodes=spare_nodes,
         ranks_per_node=per_node,
         gpus_per_node=gpus,

@@ -12,7 +12,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.process_status import describe_status
-from keepstep.core.state.incident import RECOVERED, RECOVERY_FAILED, RESTORE_FAILURES, announced_after_s
+from keepstep.core.state.incident import (
+    RECOVERED,
+    RECOVERY_FAILED,
+    RESTORE_FAILURES,
+    announced_after_s,
+    loss_is_upper_bound,
+)
 from keepstep.core.text import counted, size
 from keepstep.escaping import for_terminal
 from keepstep.ledger.incidents import labeled_phases, resumed_inexactly
@@ -25,6 +31,8 @@ _ACTIONS = {
     "same_map": "no worker died; if this recurs, measure the links between the nodes with `keepstep doctor --run "
     "DIR`",
     "restarted_in_setup": "none: only the startup was repeated",
+    "degraded": "repair or replace the node: the job grows again when one joins",
+    "grown": "none",
     "rollback": "use `keepstep replicas` to find state that has too few copies, or all of them on one node",
     "unresolved": "the job has exited: restart it from its latest checkpoint",
     "after_training": "the code after the training loop may not have run: rerun it from the latest complete checkpoint",
@@ -52,7 +60,17 @@ def format_outcome(incident: Mapping[str, Any]) -> str:
         return _outcome(incident)
     lost, again = incident.get("steps_lost", 0), incident.get("steps_recomputed", 0)
     total = _seconds(incident.get("total_s"))
-    return f"{_outcome(incident)}: {total}, {counted(lost, 'step')} lost, {again} recomputed"
+    return (
+        f"{_outcome(incident)}: {total}, {_bound(incident)}{counted(lost, 'step')} lost, {again} recomputed"
+    )
+
+
+def _bound(incident: Mapping[str, Any]) -> str:
+    return (
+        "at most "
+        if incident.get("steps_lost") and loss_is_upper_bound(incident.get("evidence") or {})
+        else ""
+    )
 
 
 def span(seconds: float) -> str:
@@ -91,7 +109,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "assumed": _assumed_constant(incident),
         "restarted": _restarted_in_place(incident),
         "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
-        "steps lost": incident.get("steps_lost", 0),
+        "steps lost": f"{_bound(incident)}{incident.get('steps_lost', 0)}",
         "recomputed": incident.get("steps_recomputed", 0),
         "copied": _copied(incident),
         "to do": _suggested_action(incident),
@@ -310,6 +328,8 @@ def _outcome(incident: Mapping[str, Any]) -> str:
         "same_map": "resumed with the same workers",
         "restarted_in_setup": "restarted the script (failure during setup)",
         "rollback": "rolled back",
+        "degraded": "restarted on fewer nodes",
+        "grown": "restarted on more nodes",
         "unresolved": "not resolved",
         "observed": "observed only",
         "after_training": "not recovered: all steps had finished",

@@ -81,6 +81,8 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
 
     fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
     words = [status["job"], status["state"], *(f"{name} {value}" for name, value in fields.items())]
+    if sizes := status.get("size_range"):
+        words.append(f"world size {status['world_size']} (range {sizes[0]} to {sizes[1]})")
     title = Text("  ".join(words), style="bold")
     if not status["workers"]:
         return title

@@ -20,7 +20,7 @@ def has_endpoint(explicit: Mapping[str, str]) -> bool:
 
 def is_manual(step: SlurmStep, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> bool:
     """Return whether the user has laid out the job, so that nothing is taken from the step."""
-    if "standalone" in explicit or ("nnodes" in explicit and settings["nnodes"] == 1):
+    if "standalone" in explicit or ("nnodes" in explicit and settings["nnodes"].most == 1):
         return True
     if step.tasks_per_node != 1 and "nproc_per_node" in explicit and "nnodes" not in explicit:
         return not has_endpoint(explicit) or len(step.nodes) == 1  # each task starts its own ranks: a sweep
@@ -32,10 +32,10 @@ def is_manual(step: SlurmStep, explicit: Mapping[str, str], settings: Mapping[st
 def layout(step: SlurmStep, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of the settings that the step determines, by key. Raises UsageError."""
     available = len(step.nodes)
-    nnodes = settings["nnodes"] if "nnodes" in explicit else available
-    if nnodes > available:
+    nnodes = min(settings["nnodes"].most, available) if "nnodes" in explicit else available
+    if settings["nnodes"].least > available:
         raise UsageError(
-            f"--nnodes is {nnodes}, but this Slurm step has {counted(available, 'node')}: give srun more "
+            f"--nnodes is {settings['nnodes']}, but this Slurm step has {counted(available, 'node')}: give srun more "
             "nodes, or add --rdzv-endpoint if the others are started separately"
         )
     if "nproc_per_node" in explicit:

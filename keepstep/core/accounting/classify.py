@@ -21,7 +21,7 @@ from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
 from keepstep.core.state.checkpoints import UNSAVED
-from keepstep.core.state.incident import CHECKPOINT, SCRIPT_ERROR, WARM_UP
+from keepstep.core.state.incident import CHECKPOINT, RESIZE, SCRIPT_ERROR, WARM_UP, loss_is_upper_bound
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -52,6 +52,7 @@ class FailureOutcome(enum.StrEnum):
     RECONNECTED = "connected anew, nobody was lost"
     AFTER_TRAINING = "after the last step"
     DEGRADED = "degraded"
+    GROWN = "restarted on more nodes"
     RESTARTED = "started again in setup"
     ROLLBACK = "rollback"
     OBSERVED = "only observed"
@@ -59,7 +60,7 @@ class FailureOutcome(enum.StrEnum):
     OPEN = "being repaired"
 
 
-# By the ledger's `resolution` value. No version writes `buddy` or `degraded` yet.
+# By the ledger's `resolution` value. No version writes `buddy` yet.
 OUTCOMES = {
     "moved": FailureOutcome.MIGRATED,
     "rebuilt": FailureOutcome.REPLICA,
@@ -67,6 +68,7 @@ OUTCOMES = {
     "same_map": FailureOutcome.RECONNECTED,
     "after_training": FailureOutcome.AFTER_TRAINING,
     "degraded": FailureOutcome.DEGRADED,
+    "grown": FailureOutcome.GROWN,
     "restarted_in_setup": FailureOutcome.RESTARTED,
     "rollback": FailureOutcome.ROLLBACK,
     "observed": FailureOutcome.OBSERVED,
@@ -173,6 +175,7 @@ def classify(record: FailureRecord) -> Classification:
     outcome = _outcome(record)
     lost, again = int(record.incident.get("steps_lost", 0)), int(record.incident.get("steps_recomputed", 0))
     at_most = outcome in (FailureOutcome.LOST, FailureOutcome.ROLLBACK, FailureOutcome.OBSERVED)
+    at_most = at_most or loss_is_upper_bound(record.incident.get("evidence") or {})
     if outcome in (FailureOutcome.LOST, FailureOutcome.OBSERVED):
         lost = max(lost, int(record.end.get("steps", 0)) - (record.saved_step or 0))
     if CHECKPOINT in (record.incident.get("evidence") or {}) or (
@@ -219,6 +222,9 @@ def _exemption(record: FailureRecord, outcome: FailureOutcome, *, kept: bool, de
     stopped = record.end.get("by") == "stop" and not denied and _failure_at_stop(record) is None
     if stopped and (not record.incident or (outcome is FailureOutcome.LOST and _torn_down(record))):
         return "the job was told to stop"
+    is_harmless = not (record.victims or record.incident.get("steps_lost") or denied)
+    if record.incident.get("cause") == RESIZE and outcome is FailureOutcome.GROWN and is_harmless:
+        return "the job grew without losing a step"
     return _why_nothing_failed(record) if kept else ""
 
 
@@ -327,6 +333,8 @@ def _cause(record: FailureRecord) -> Finding:
     match kind:
         case "migration":
             return _cause_of_migration(record, reason)
+        case "resize":
+            return Cause.SCHEDULER, MEDIUM, reason
         case "hardware":
             return Cause.HARDWARE, MEDIUM, reason
         case "node":

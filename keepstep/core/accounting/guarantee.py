@@ -17,6 +17,7 @@ from typing import Any
 
 from keepstep.core.accounting.classify import Classification, FailureOutcome, FailureRecord, classify
 from keepstep.core.accounting.job_history import JobHistory
+from keepstep.core.state.incident import RESIZE
 
 _ROUNDING = 1e-12  # 999 of 1,000 meets 99.9%, although 99.9 / 100 is the larger float
 
@@ -115,7 +116,7 @@ def report(
     histories = [one for one in histories if one.last_s >= from_s and one.begun_s < to_s]
     first_s = min((history.begun_s for history in histories), default=min(to_s, now_s))
     spans_s = [min(history.last_s, to_s) - max(history.begun_s, from_s) for history in histories]
-    gpu_s = sum(history.world_size * span_s for history, span_s in zip(histories, spans_s, strict=True))
+    gpu_s = sum(history.gpu_s(from_s, to_s) for history in histories)
     wasted_gpu_s = sum(one.wasted_gpu_s for one in counted)
     at_most = any(one.at_most for one in counted)
     member_s = sum(history.nodes.member_s for history in histories)
@@ -150,6 +151,7 @@ def report(
             "at_least": at_most,  # the script's own checkpoints may have preserved more
         },
         "checkpoints": _checkpoints(histories, from_s, to_s),
+        "resizes": _resizes(histories, from_s, to_s),
         "node_uptime": None if not member_s else 1 - down_s / member_s,
         "incidents": [_line(one) for one in failures],
     }
@@ -170,6 +172,26 @@ def _checkpoints(histories: Sequence[JobHistory], from_s: float, to_s: float) ->
         "steps_lost_between_runs": lost["resumed"],
         "resumes_with_changes": events["changed"],
     }
+
+
+def _resizes(histories: Sequence[JobHistory], from_s: float, to_s: float) -> list[dict[str, Any]]:
+    """List the changes of world size, within a job and between two. Later steps are not bit-identical."""
+    found = []
+    for history in histories:
+        for time_s, note in history.checkpoints:
+            if note["event"] == "resumed" and "saved_world_size" in note:
+                found.append(
+                    (time_s, history.job, note["step"], note["saved_world_size"], note["world_size"])
+                )
+        for record in history.failures:
+            facts = (record.incident.get("evidence") or {}).get(RESIZE)
+            if facts and record.incident.get("resolution") in ("degraded", "grown"):
+                found.append((record.time_s, history.job, facts["step"], facts["from"], facts["to"]))
+    return [
+        {"time": format_utc(time_s), "job": job, "step": step, "from": old_size, "to": new_size}
+        for time_s, job, step, old_size, new_size in sorted(found)
+        if from_s <= time_s < to_s
+    ]
 
 
 def _time_s(failure: CountedFailure) -> float:

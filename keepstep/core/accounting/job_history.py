@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from keepstep.core.accounting.attribution import Attribution
@@ -44,6 +45,8 @@ class JobHistory:
     """The history of one job, in Unix time.
 
     Attributes:
+        world_size: That of the job's start, or the largest of its range.
+        sizes: The time and the new world size of each resize.
         last_s: The time of the controller's last entry.
         ended: The ledger has an end entry.
         lost: It has none, and that counts as a failure.
@@ -62,6 +65,19 @@ class JobHistory:
     failures: list[FailureRecord] = field(default_factory=list)
     nodes: NodeTime = field(default_factory=NodeTime)
     checkpoints: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)  # times and notes
+    sizes: list[tuple[float, int]] = field(default_factory=list)
+
+    @property
+    def last_size(self) -> int:
+        return self.sizes[-1][1] if self.sizes else self.world_size
+
+    def gpu_s(self, from_s: float, to_s: float) -> float:
+        """Return the ranks' total time within a period."""
+        marks = [(self.begun_s, self.world_size), *self.sizes, (self.last_s, 0)]
+        return sum(
+            size * max(0.0, min(end_s, to_s) - max(start_s, from_s))
+            for (start_s, size), (end_s, _) in pairwise(marks)
+        )
 
 
 def read_history(lines: Iterable[Line], as_of_s: float, *, controller_gone: bool = False) -> JobHistory:
@@ -127,7 +143,7 @@ class _Reader:
                 time_s=time_s,
                 entries=[],
                 places=self._places,
-                world_size=self.history.world_size,
+                world_size=self.history.last_size,
                 is_test=self._is_test,
             )
             self.history.failures.append(record)
@@ -161,6 +177,8 @@ class _Reader:
                     self._saved = (int(body["step"]), time_s - float(body["seconds"]))
                     if body.get("trigger") == "stop":  # the ranks have reached another step after all
                         self._stalled_at_stop_s = 0.0
+            case "resize":
+                self.history.sizes.append((time_s, int(body["world_size"])))
             case "stalled_at_stop":
                 self._stalled_at_stop_s = float(body["seconds"])
             case "left":
@@ -199,7 +217,7 @@ class _Reader:
                 end=end,
                 saved_step=self._saved_step,
                 closed=True,
-                world_size=self.history.world_size,
+                world_size=self.history.last_size,
                 is_test=self._is_test,
                 step_s=self._pace(time_s, int(end.get("steps", 0))),
             )

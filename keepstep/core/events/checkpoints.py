@@ -14,6 +14,15 @@ class CheckpointStarted(ResentEvent):
     name: str
     step: int
     stop: bool = False
+    grows: bool = False
+
+
+@message("PriorUpdatesCounted")
+class PriorUpdatesCounted(ResentEvent):
+    """By how many `updates` an unmodified script's optimizer is ahead of the job's step, from its own checkpoint."""
+
+    worker: int
+    updates: int
 
 
 @message("CheckpointWritten")

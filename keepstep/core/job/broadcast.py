@@ -29,6 +29,8 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     state.moves.pending = state.moves.pending and generation.planned
     state.generations.append(generation)
     body = {**generation_to_body(generation), "reason": reason, "published": state.published}
+    if generation.fresh and state.checkpoints.loaded_size:
+        body["saved_world_size"] = state.checkpoints.loaded_size
     state.persist("generation", body)
     state.published_before = None
     state.node_groups.generation_started(fresh=generation.fresh)
@@ -46,7 +48,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.comparisons, state.fingerprints = ComparisonState(), FingerprintHistory()
         state.verification = state.verification.after_restart()
     state.resumed, state.failure_report, state.waiting = set(), None, None
-    state.gather_until_s = state.idle_until_s = None
+    state.gather_until_s = state.idle_until_s = state.resize.short_since_s = None
     state.unrestorable = ""
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from keepstep.core import events
-from keepstep.core.job import resuming
+from keepstep.core.job import resizing, resuming
 from keepstep.core.job.checkpointing import directory, last_save, saving, signals
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.startup import discard_ranks
@@ -45,6 +46,11 @@ def _save_started(state: JobState, event: events.CheckpointStarted, now_s: float
         return
     current = directory.settings(state).name(event.step, saving.running_generation(state))
     stops = event.stop and event.name == current
+    if event.grows and (checkpoints.last is None or not stops or event.name == state.resize.released):
+        saving.save_started(state, replace(event, stop=False), now_s)
+        if stops:
+            resizing.growth_save_started(state, event)
+        return
     if stops:  # also if an earlier controller asked for it: the ranks are waiting
         last_save.stop_requested(state, events.StopRequested(signal=checkpoints.signal), now_s)
     saving.save_started(state, event, now_s)
@@ -65,8 +71,10 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
         return
     if not event.damaged:
         reason = f"cannot resume from {event.name}: {event.reason.rstrip('.')}"
-        hint = "" if "--checkpoint-dir" in reason else f". {resuming.ANOTHER_DIRECTORY}"
-        state.end(EXIT_USAGE, reason + hint, now_s, by="usage")
+        hint = (
+            "" if "--checkpoint-dir" in reason or state.is_trying_size else f". {resuming.ANOTHER_DIRECTORY}"
+        )
+        state.end_or_resize(EXIT_USAGE, reason + hint, now_s, by="usage")
         return
     resuming.reject(state, event.name, f"rank {state.rank_of(event.worker)}: {event.reason}")
     discard_ranks(state, f"checkpoint {event.name} is damaged", now_s)
@@ -120,7 +128,9 @@ def restore_checkpoint_note(state: JobState, note: Mapping[str, Any]) -> None:
             checkpoints.close(name, committed=event == "saved")
             if event == "saved":
                 checkpoints.trained_s, checkpoints.losses = float(note["trained_s"]), int(note["losses"])
-        case "resumed" | "rolled_back":
+        case "abandoned":
+            checkpoints.rejected.clear()
+        case "resumed" | "rolled_back" | "reloaded":
             checkpoints.loading, checkpoints.started = None, True
         case "rejected":
             checkpoints.rejected[name] = str(note["reason"])

@@ -36,6 +36,7 @@ from keepstep.core.job.protection.self_checks import (
     unprotected,
 )
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
+from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_if_due
 from keepstep.core.job.restoring import is_warming_up, successors_in_place
 from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
@@ -43,6 +44,7 @@ from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserv
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
+from keepstep.core.job.sizes import smaller_size
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.job.waiting import wait_for, waiting_deadlines
 from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
@@ -62,6 +64,7 @@ def advance(state: JobState, now_s: float) -> None:
     if state.over is None:
         _advance(state, now_s)
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
+        advance_resize(state, now_s)
     broadcast_changes(state, now_s)
     enforce_protection(state, now_s)
     publish_protection(state)
@@ -132,6 +135,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     deadlines += watch_deadlines(state, now_s) if state.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
     deadlines += checkpoint_deadlines(state)
+    deadlines += resize_deadlines(state, now_s)
     due = [mark for mark in (*deadlines, state.absent_until_s, broadcast_due_s(state)) if mark is not None]
     return max(now_s, min(due)) if due else None
 
@@ -252,7 +256,7 @@ def _name_ranks(ranks: Sequence[int]) -> str:
 def _give_up(state: JobState, why: str, now_s: float) -> None:
     """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
     restarts = state.transparent or state.checkpoints.saved_step > 0
-    if restarts and state.incident is not None and may_restart_all(state, now_s):
+    if restarts and state.incident is not None and (may_restart_all(state, now_s) or smaller_size(state)):
         count_lost_steps(state)
         _restart(state, "rollback", f"{state.incident.reason}; {explain_loss(state, why)}", now_s)
     else:
@@ -280,7 +284,7 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
 def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True) -> None:
     """Restart all ranks, unless the restart budget is exhausted."""
     restart_all_ranks(state, resolution, reason, now_s, counted=counted)
-    if state.over is None:
+    if state.over is None and state.ending is None:
         advance_startup(state, now_s)
 
 
@@ -337,12 +341,15 @@ def _acquire_workers(
         reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
         state.start_worker(node, slot, f"no spare for {ranks} (restart {restarts.counted} of {limit})")
     starting = [worker.number for worker in state.members.starting() if worker.number not in reserved]
+    may_give_up = state.transparent and not smaller_size(state)
     if len(starting) >= missing:
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
-    elif state.transparent and state.start_failures >= state.config.start_failure_limit:
+    elif shrink_if_due(state, ranks, now_s):
+        return
+    elif may_give_up and state.start_failures >= state.config.start_failure_limit:
         _give_up_without_spare(state, f"the last {state.start_failures} workers died while starting", now_s)
         return
-    elif state.transparent and not state.config.spares and not may_start_worker(state):
+    elif may_give_up and not state.config.spares and not may_start_worker(state):
         _give_up_without_spare(
             state, f"there is no spare, and the restart limit is reached (max restarts {limit})", now_s
         )

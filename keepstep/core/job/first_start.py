@@ -28,7 +28,7 @@ def assign_ranks(state: JobState, now_s: float) -> None:
     if state.generations or members.active_count():
         return
     slots = state.free_slots()[: config.world_size]
-    if len(slots) < config.world_size or members.for_spares(*slots[-1]):
+    if len(slots) < config.world_size or (members.for_spares(*slots[-1]) and not config.min_nodes):
         return
     if not launch.restart_count:
         expected = config.expects_init or config.transparent

@@ -41,6 +41,7 @@ from keepstep.core.events import (
     NodeResumed,
     PersistFailed,
     PreemptionEvent,
+    PriorUpdatesCounted,
     ProbeAnswered,
     Progressed,
     ReachabilityChanged,
@@ -120,6 +121,7 @@ from keepstep.core.job.scheduling.spare_checks import (
     state_size_learned,
 )
 from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
+from keepstep.core.job.sizes import prior_updates_counted
 from keepstep.core.job.snapshot import snapshot
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
@@ -236,6 +238,8 @@ class JobMachine:
             case ModeChosen():
                 mode_chosen(state, event, now_s)
                 check_mode(state, event, now_s)
+            case PriorUpdatesCounted():
+                prior_updates_counted(state, event)
             case CensusTaken():
                 census_taken(state, event)
             case DrillFinished():
@@ -321,6 +325,8 @@ class JobMachine:
             body = {"job": config.job, "world_size": config.world_size, "spares": config.spares}
             if config.checkpoints is not None:
                 body["checkpoint_dir"] = config.checkpoints.directory
+            if config.min_nodes:
+                body["size_range"] = config.size_range()
             if config.is_test:
                 body["test"] = True
             state.persist("job", {**body, "max_restarts": config.max_restarts, "observe": config.observe})

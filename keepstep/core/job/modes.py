@@ -33,6 +33,12 @@ def set_mode(state: JobState, mode: str, now_s: float) -> None:
         state.log(
             "transparent mode: the script calls init_process_group, and is protected at each optimizer.step()"
         )
+        if state.config.min_nodes:
+            state.log(
+                "when the number of nodes changes, the script restarts and must load its own checkpoint, as "
+                "under torchrun: the steps since that checkpoint are lost",
+                "warning",
+            )
     elif not state.config.expects_init:
         state.log("model-aware mode: the script calls keepstep.init()")
     if state.config.transparent and not state.restarting:  # spares were waiting for the mode

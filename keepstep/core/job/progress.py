@@ -10,7 +10,7 @@ from keepstep.core.job.protection.replica_rules import log_replicas
 from keepstep.core.job.scheduling.migration import force_switch, retire_donors
 from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.job.waiting import refill_later
-from keepstep.core.state.incident import Incident
+from keepstep.core.state.incident import Incident, loss_is_upper_bound
 from keepstep.core.state.job_state import FailureReport, JobState
 
 RESUME_REPORT_WAIT_S = 5.0  # after the announcement; by then all members have usually reported resuming
@@ -160,9 +160,10 @@ def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
         return
     total_s = incident.total_s() or 0.0
     doubt = f"; unverified: {incident.unverified}" if incident.unverified and incident.bit_exact else ""
+    bound = "at most " if incident.steps_lost and loss_is_upper_bound(incident.evidence) else ""
     state.log(
         f"incident {incident.number} resolved ({incident.resolution}) after {total_s:.3f} s: training "
-        f"resumed at step {step}; committed steps lost {incident.steps_lost}, steps recomputed "
+        f"resumed at step {step}; committed steps lost {bound}{incident.steps_lost}, steps recomputed "
         f"{incident.steps_recomputed}{doubt}"
     )
     retire_donors(state)

@@ -6,6 +6,7 @@ must stay readable, so the strings matched here cannot change.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_d
 from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
+from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import incident_from_body
 from keepstep.core.state.job_state import JobState
@@ -70,13 +72,15 @@ def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:
     """Expect every node with workers to rejoin, except those that were lost and whose ranks were replaced."""
     workers = state.members.workers
     members = state.generations[-1].members if state.generations else ()
-    in_use = {workers[number].node for number in members if number in workers}
+    first = state.resize.first_worker or 0  # earlier workers have another world size
+    in_use = {workers[number].node for number in members if number in workers and number >= first}
     gone = {node for node in state.nodes if lost.get(node) and node not in in_use}
     for node in sorted(gone):
         state.link(state.nodes[node], AgentConnectionState.LOST)
     state.absent = {worker.node for worker in workers.values()} - gone
     for worker in workers.values():
         alive = WorkerStage.RUNNING if worker.number in state.all_members else WorkerStage.STARTING
+        alive = WorkerStage.ENDING if worker.number < first else alive
         worker.stage = WorkerStage.EXITED if worker.node in gone else alive
 
 
@@ -91,6 +95,8 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, generation.start_step, False
         state.checkpoints.loading = set(generation.ranks) if generation.checkpoint else None
+        state.checkpoints.loaded_size = int(body.get("saved_world_size", 0))
+        state.resize.prior_updates = state.checkpoints.last = None
         state.checkpoints.started |= not generation.checkpoint
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
@@ -130,6 +136,23 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             node.since_s = UNDATED
             state.link(node, AgentConnectionState.DISCONNECTED)  # until it joins again
             state.members.apply_labels(node)
+            state.resize.failed_sizes.clear()
+        case "shrinking":
+            state.checkpoints.last = LastSave(
+                exit_code=0,
+                reason=str(body["reason"]),
+                signal="",
+                until_s=math.inf,
+                shrinks=True,
+                is_repeat=True,
+            )
+        case "resize":
+            state.checkpoints.last = None
+            state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()
+            state.set_world_size(int(body["world_size"]))
+            state.resize.failed_sizes = set(map(int, body["failed_sizes"]))
+        case "prior_updates":
+            state.resize.prior_updates = int(body["updates"])
         case "restart":
             state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()
         case "checkpoint":
@@ -179,6 +202,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
         case "mirrors":
             state.mirrors.restore(body)
         case "setup_over":
+            state.resize.trained_size = state.config.world_size
             resumed = state.transparent and state.start_step  # such a job has no steps of setup
             state.setup_over, state.published = True, state.start_step if resumed else state.setup_steps
 

@@ -1,7 +1,8 @@
 """Choose the checkpoint that a fresh generation loads, and count the steps that are lost with it.
 
 The controller names one checkpoint for all ranks. If any of them finds it damaged, all start again from the next
-older one. A job never starts from step 0 while the directory holds checkpoints.
+older one. A job never starts from step 0 while the directory holds checkpoints, unless a resize in transparent mode
+has abandoned them.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, 
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.modes import set_mode
+from keepstep.core.job.sizes import not_bit_identical
 from keepstep.core.state.checkpoints import Search
-from keepstep.core.state.incident import CHECKPOINT
+from keepstep.core.state.incident import CHECKPOINT, RESIZE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.core.text import counted
@@ -42,7 +44,7 @@ def candidates_are_known(state: JobState, now_s: float) -> bool:
         state.end(EXIT_TEMPFAIL, reason, now_s)
     elif node != search.node or now_s >= search.repeat_s:
         search.node, search.repeat_s = node, now_s + REPEAT_S
-        state.actions.append(FindCheckpoints(node=node, serial=search.serial))
+        state.actions.append(FindCheckpoints(node=node, serial=search.serial, abandon=checkpoints.abandons))
     return False
 
 
@@ -55,7 +57,7 @@ def checkpoints_found(state: JobState, event: CheckpointsFound, now_s: float) ->
     checkpoints = state.checkpoints
     if checkpoints.search is None or event.serial != checkpoints.search.serial or state.stopping:
         return
-    checkpoints.search = None
+    checkpoints.search, checkpoints.abandons = None, False
     if event.error:
         reason = f"cannot use --checkpoint-dir {settings(state).directory} on {event.node}: {event.error}"
         state.end(1 if checkpoints.started else EXIT_USAGE, reason, now_s, by="usage")
@@ -84,6 +86,8 @@ def choose(state: JobState, now_s: float) -> None:
             state.end(EXIT_USAGE, reason, now_s, by="usage")
         elif not checkpoints.started:
             state.log(f"{directory} has no checkpoint yet: starting at step 0")
+    elif state.config.min_nodes and state.config.transparent and _needs_its_own_size(state, chosen):
+        _abandon(state, chosen)
     elif why := _mismatch(state, chosen):
         reason = f"cannot resume from {directory}/{chosen.name}: {why}. {ANOTHER_DIRECTORY}"
         state.end(EXIT_USAGE, reason, now_s, by="usage")
@@ -93,9 +97,26 @@ def choose(state: JobState, now_s: float) -> None:
             set_mode(state, TRANSPARENT, now_s)  # its ranks must know the checkpoint before the script starts
 
 
+def _needs_its_own_size(state: JobState, checkpoint: StoredCheckpoint) -> bool:
+    return checkpoint.mode == TRANSPARENT and checkpoint.world_size != state.config.world_size
+
+
+def _abandon(state: JobState, newest: StoredCheckpoint) -> None:
+    """Have the snapshots marked before any worker starts, so that a return to their size cannot resume them."""
+    checkpoints = state.checkpoints
+    checkpoints.found, checkpoints.abandons, checkpoints.rejected = None, True, {}
+    state.note_checkpoint("abandoned", name=newest.name, step=newest.step)
+    state.log(
+        f"{settings(state).directory}/{newest.name} holds snapshots of {counted(newest.world_size, 'rank')}, "
+        f"and the job now has {state.config.world_size}: the script must load its own checkpoint. "
+        "That directory is kept for `keepstep checkpoint export`, but is never resumed",
+        "warning",
+    )
+
+
 def _mismatch(state: JobState, checkpoint: StoredCheckpoint) -> str:
     config = state.config
-    if checkpoint.world_size != config.world_size:
+    if _needs_its_own_size(state, checkpoint):
         path = f"{settings(state).directory}/{checkpoint.name}"
         return (
             f"it was saved by {counted(checkpoint.world_size, 'rank')}, and this job has {config.world_size}. "
@@ -173,11 +194,23 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
     if checkpoints.started and previous is not None and previous.state != "running":
         previous = None  # an earlier run's, which this one could not overwrite
     reached = max(checkpoints.reached, step, 0 if previous is None else previous.step)
+    resize = {} if state.incident is None else state.incident.evidence.get(RESIZE, {})
+    reached = max(reached, resize.get("step", 0))  # the job may have tried several sizes since
     facts = {"name": generation.checkpoint, "step": step, "reached": reached}
+    if checkpoints.loaded_size:
+        old_size, size = checkpoints.loaded_size, len(generation.ranks)
+        facts |= {"saved_world_size": old_size, "world_size": size, "bit_exact": False}
+        state.log(f"at step {step}, {not_bit_identical(old_size, size)}", "warning")
     lost = reached - step
-    if checkpoints.started and reached:
-        state.note_checkpoint("rolled_back", **facts, steps_lost=lost, incident=state.incident_count)
-        state.log(f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning")
+    if resize and state.transparent and not generation.checkpoint:
+        lost = 0  # the script's own checkpoint decides; see `sizes.record_resize`
+    elif checkpoints.started and reached:
+        event = "reloaded" if resize and not lost else "rolled_back"
+        state.note_checkpoint(event, **facts, steps_lost=lost, incident=state.incident_count)
+        if event == "rolled_back":
+            state.log(
+                f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning"
+            )
         if state.incident is not None:
             state.incident.steps_lost = lost
             state.incident.evidence[CHECKPOINT] = {"name": generation.checkpoint, "step": step}
@@ -186,7 +219,10 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
         ended = "unknown" if previous is None else previous.state
         lost = 0 if ended == "finished" else lost
         state.note_checkpoint("resumed", **facts, steps_lost=lost, previous_run=ended)
-        state.log(_describe_resume(step, reached, ended), "warning" if reached > step else "info")
+        text = _describe_resume(step, reached, ended)
+        if lost and not step and state.transparent and state.config.min_nodes:
+            text += ", except those in the script's own checkpoint"
+        state.log(text, "warning" if reached > step else "info")
     checkpoints.losses += lost > 0
     checkpoints.loading, checkpoints.started, checkpoints.reached = None, True, 0
     checkpoints.found, checkpoints.recorded_step = None, -1

@@ -15,7 +15,7 @@ from keepstep.core.job.protection.self_checks import count_lost_steps
 from keepstep.core.job.restoring import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
-from keepstep.core.job.startup import restart_all_ranks
+from keepstep.core.job.startup import restart_all_ranks, try_another_size
 from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.state.incident import SCRIPT_ERROR
@@ -46,6 +46,10 @@ def advance_shutdown(state: JobState, now_s: float) -> None:
 
 def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: float) -> None:
     """End the job for a script's error. In transparent mode --max-restarts covers that too, as in torchrun."""
+    if state.is_trying_size and not state.finishing:
+        state.ending = None
+        try_another_size(state, ending.reason, now_s)
+        return
     training = not state.restarting and not state.finishing
     requested = state.transparent and not state.config.default_restart_budget
     if not (requested and training and may_restart_all(state, now_s)):
@@ -230,8 +234,10 @@ def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
     worker = state.members.workers.get(event.worker)
     if worker is None or state.ending or state.stopping or is_warming_up(state, event.worker):
         return
+    if event.worker < (state.resize.first_worker or 0):
+        return  # it is being killed, and says nothing about the new size
     if state.is_member(event.worker) or not state.generations or state.restarting:
-        state.end(EXIT_USAGE, event.message, now_s, by="usage")
+        state.end_or_resize(EXIT_USAGE, event.message, now_s, by="usage")
     elif worker.active:
         state.log(f"{state.name(event.worker)}: {event.message}", "warning")
         if worker.stage is WorkerStage.STARTING:

@@ -55,6 +55,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "job": state.config.job,
         "state": job_phase(state),
         "world_size": state.config.world_size,
+        "size_range": state.config.size_range(),
         "generation": newest.number if newest else None,
         "published": state.published,
         "ranks": ranks,

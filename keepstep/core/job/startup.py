@@ -25,8 +25,17 @@ from keepstep.core.job.resuming import (
 )
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.job.scheduling.node_groups import waits_for_exits
+from keepstep.core.job.sizes import (
+    describe_size,
+    has_waited_for_nodes,
+    largest_size,
+    record_resize,
+    smaller_size,
+    usable_nodes,
+)
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.generations import fresh_generation
+from keepstep.core.state.incident import RESIZE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT, MODEL_AWARE
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -39,16 +48,17 @@ def restart_all_ranks(
 ) -> None:
     """Kill every worker that has reached init(). The next generation starts from the top of the script.
 
-    The restart budget applies only if it is `counted`.
+    The restart budget applies only if it is `counted`, and not if the job is about to shrink.
     """
     assert state.incident is not None
     state.incident.resolution = resolution
+    counted = counted and not smaller_size(state)
     if counted and not may_restart_all(state, now_s):
         used, limit = state.restarts.counted, state.config.max_restarts
         why = f"the job has already been restarted {used} times (max restarts {limit})"
         if needs_explicit_limit(state):
             why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
-        state.end(state.last_exit_code or 1, f"{reason}; {why}", now_s)
+        state.end_or_resize(state.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
     if counted:  # with checkpoints, only a job that gets past this step counts as healthy again
         state.restarts.note(state.published if state.config.checkpoints else 0, now_s)
@@ -76,15 +86,60 @@ def discard_ranks(state: JobState, reason: str, now_s: float) -> None:
             state.kill(worker.number, reason)
 
 
+def restart_with_size(state: JobState, size: int, reason: str, now_s: float, grace_s: float = 0.0) -> None:
+    """Kill all workers, because spares know the old size too, and start again. It costs no restart budget."""
+    if state.newest is not None:
+        incident = state.incident or state.open_incident(RESIZE, reason, now_s, None, None)
+        step = max(state.committed_steps(), state.checkpoints.reached, state.checkpoints.saved_step)
+        facts = {"from": len(state.newest.ranks), "step": step, **incident.evidence.get(RESIZE, {})}
+        incident.evidence[RESIZE] = {**facts, "to": size}
+        incident.steps_lost = max(incident.steps_lost, step)  # until the ranks have loaded a checkpoint
+        state.persist("incident_phase", incident.body())
+    body = {"world_size": size, "reason": reason, "failed_sizes": sorted(state.resize.failed_sizes)}
+    state.persist("note", {"about": RESIZE, **body})
+    verb = "restarting" if state.members.workers else "starting"
+    state.log(f"{reason}: {verb} all ranks on {describe_size(state, size)}", "warning")
+    for worker in state.members.active():
+        state.kill(worker.number, reason, grace_s)
+    discard_ranks(state, reason, now_s)
+    state.set_world_size(size)
+
+
+def try_another_size(state: JobState, reason: str, now_s: float) -> None:
+    """Give up a size at which the script does not start. If no other fits on the nodes, wait for more."""
+    failed = state.config.world_size
+    state.resize.failed_sizes.add(failed)
+    state.log(reason, "error")
+    why = f"the script does not start on {describe_size(state, failed)}"
+    restart_with_size(state, largest_size(state) or state.resize.trained_size, why, now_s)
+
+
+def _has_its_nodes(state: JobState, now_s: float) -> bool:
+    """Return whether workers may start. With a range of nodes, first choose a size that fits on those there are."""
+    config, members = state.config, state.members
+    missing = 0 if state.generations else config.nodes - (len(state.nodes) - len(members.spare_nodes))
+    if config.min_nodes:
+        is_first = missing > 0 and state.resize.first_worker is None
+        size = largest_size(state) if is_first else smaller_size(state)
+        if has_waited_for_nodes(state, size, now_s):
+            restart_with_size(state, size, "no further node has joined", now_s)
+            return True
+        if size:
+            state.checkpoints.search = state.idle_until_s = None
+            wait_for(state, "more nodes to join", now_s, times_out=False, skip_first_log=True)
+            return False
+        missing = config.min_nodes - usable_nodes(state) if is_first else 0
+    if missing > 0:
+        wait_for(
+            state, f"{missing} of {config.min_nodes or config.nodes} nodes to join", now_s, times_out=True
+        )
+    return missing <= 0
+
+
 def advance_startup(state: JobState, now_s: float) -> None:
+    if not state.begun or not supervise(state, now_s) or not _has_its_nodes(state, now_s):
+        return
     size = state.config.world_size
-    if not state.begun or not supervise(state, now_s):
-        return
-    missing_nodes = state.config.nodes - (len(state.nodes) - len(state.members.spare_nodes))
-    if missing_nodes > 0 and not state.generations:
-        what = f"{missing_nodes} of {state.config.nodes} nodes to join"
-        wait_for(state, what, now_s, times_out=True)
-        return
     if not candidates_are_known(state, now_s):
         state.idle_until_s = None
         if state.checkpoints.node or state.over is not None:
@@ -92,7 +147,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
         else:
             wait_for(state, "a node that can read the checkpoint directory", now_s, times_out=True)
         return
-    keeps_slots = state.transparent or waits_for_exits(state, now_s)
+    keeps_slots = state.transparent or state.config.min_nodes or waits_for_exits(state, now_s)
     if keeps_slots and not state.members.active_count() and state.members.alive_count():
         wait_for(state, "the previous workers to exit", now_s, times_out=True, skip_first_log=True)
         return  # so that ranks get their own slots again
@@ -113,7 +168,11 @@ def advance_startup(state: JobState, now_s: float) -> None:
         if chosen:
             numbers = [worker.number for worker in chosen]
             store = store_node(state, frozenset(numbers).__contains__)
-            generation = fresh_generation(state.generations, numbers, store, checkpoint_to_load(state))
+            checkpoint = checkpoint_to_load(state)
+            generation = fresh_generation(state.generations, numbers, store, checkpoint)
+            saved_size = size if checkpoint is None else checkpoint.world_size
+            state.checkpoints.loaded_size = 0 if saved_size == size else saved_size
+            record_resize(state, generation)
             reason = f"{size} workers are ready: all ranks start at step {generation.start_step}"
             start_generation(state, generation, reason, now_s)
             generation_started(state, generation, now_s)

@@ -19,7 +19,7 @@ class Save:
     """A checkpoint that is being written.
 
     Attributes:
-        trigger: "interval", "stop" or "rescue".
+        trigger: "interval", "stop", "rescue" or "resize".
         writers: The worker that writes each rank's part.
         reported: The ranks whose write has ended, successfully or not.
         committer: The node that was told to write the manifest.
@@ -41,6 +41,11 @@ class Save:
     repeat_s: float = 0.0
     error: str = ""
     members_version: int = -1  # when the writers were last checked
+
+    @property
+    def is_last(self) -> bool:
+        """Whether it decides the outcome of a `LastSave`."""
+        return self.trigger in ("stop", "rescue")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -65,11 +70,12 @@ class EmergencySaveOffers:
 
 @dataclass(slots=True, kw_only=True)
 class LastSave:
-    """The save that precedes the job's exit.
+    """The save that precedes the job's exit, or its restart on fewer nodes if it `shrinks`.
 
     Attributes:
         signal: The stop signal to forward afterwards; empty if the job is giving up.
         outcome: How the save ended, as a clause for the job's last line.
+        is_repeat: An earlier controller began the emergency save, and may have left files under its name.
     """
 
     exit_code: int
@@ -78,6 +84,8 @@ class LastSave:
     until_s: float
     emergency_save: EmergencySaveOffers | None = None
     outcome: str = ""
+    shrinks: bool = False
+    is_repeat: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -112,6 +120,10 @@ class CheckpointTotals:
                 self.saved, self.newest, self.last_error = self.saved + 1, _without_kind(note), ""
             case "failed":
                 self.failed, self.last_error = self.failed + 1, str(note["reason"])
+            case "reloaded":
+                self.newest = {"name": note["name"], "step": note["step"]}
+            case "abandoned":
+                self.newest = None
             case "changed":
                 self.changed = _without_kind(note)
             case "ignored":
@@ -143,6 +155,8 @@ class CheckpointState:
         found: The candidates for the next fresh generation, newest first. None until they are listed.
         rejected: Checkpoint -> why it is not loaded.
         previous: The progress that the directory held when it was last listed.
+        abandons: The next listing first marks the snapshots in the directory as abandoned.
+        loaded_size: The world size that saved the checkpoint being loaded, if it is not the job's; else 0.
         reached: The committed steps before the current restart.
         loading: The members that have yet to load the checkpoint. None once all ranks have started.
         applied, ignored: The changes that the other members have reported with it.
@@ -160,6 +174,8 @@ class CheckpointState:
     found: list[StoredCheckpoint] | None = None
     rejected: dict[str, str] = field(default_factory=dict)
     previous: TrainingProgress | None = None
+    abandons: bool = False
+    loaded_size: int = 0
     reached: int = 0
     loading: set[int] | None = field(default_factory=set)
     applied: list[str] = field(default_factory=list)

@@ -95,7 +95,8 @@ class MemberTimes:
         return reports
 
 
-CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration")
+RESIZE = "resize"  # a cause, and a key of `evidence`: the sizes "from" and "to", and the committed "step"
+CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE)
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
@@ -115,6 +116,8 @@ RESOLUTIONS = (
     "after_training",
     "observed",
     "unprotected",
+    "degraded",
+    "grown",
 )
 
 
@@ -344,6 +347,11 @@ class Incident:
             **({"would": dict(self.would)} if self.would else {}),
             "members": self.members.slowest(MAX_MEMBER_TIMES) if self.closed_s is not None else [],
         }
+
+
+def loss_is_upper_bound(evidence: Mapping[str, Any]) -> bool:
+    """Return whether an incident has resized a script that then loaded its own checkpoint, if any."""
+    return RESIZE in evidence and CHECKPOINT not in evidence
 
 
 def announced_after_s(body: Mapping[str, Any]) -> float:

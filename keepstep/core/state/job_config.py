@@ -15,6 +15,7 @@ class JobConfig:
     """Limits and timeouts of one job. Raises ValueError, naming the field, for an invalid value.
 
     Attributes:
+        world_size: The current number of ranks. See `JobState.set_world_size`.
         max_restarts: Workers that may be started for lack of a spare, including restarts of all ranks,
             between periods of healthy training. See `restarts`.
         default_restart_budget: The user set no limit, so only crash loops are bounded.
@@ -39,6 +40,8 @@ class JobConfig:
         spare_memory_bytes: Memory limit of a hot spare; 0 means no limit.
         observe: Log decisions without acting on them.
         nodes: Nodes that must join before the job starts, not counting spare-only nodes.
+        min_nodes: The job may shrink to this many nodes, and `nodes` is its maximum; 0: the size is fixed.
+        resize_wait_s: How long such a job waits for nodes before it changes its size.
         ranks_per_node: Initial ranks on each node, whose other slots hold spares; 0 uses all slots.
         domains: Labels that define failure domains, outermost first.
         replace_unit: "rank", "node" to move all ranks of a node together, or "auto" (see `scheduling.node_groups`).
@@ -89,6 +92,8 @@ class JobConfig:
     spare_memory_bytes: int = 0
     observe: bool = False
     nodes: int = 1
+    min_nodes: int = 0
+    resize_wait_s: float = 30.0
     ranks_per_node: int = 0
     domains: tuple[str, ...] = ("zone", "rack")
     replace_unit: str = "auto"
@@ -105,6 +110,14 @@ class JobConfig:
     policy: Policy = field(default_factory=Policy)
     checkpoints: CheckpointSpec | None = None
     signal_gather_s: float = 2.0
+
+    def size_range(self) -> list[int] | None:
+        """Return the smallest and the largest world size, or None if the size is fixed."""
+        return (
+            [nodes * self.ranks_per_node for nodes in (self.min_nodes, self.nodes)]
+            if self.min_nodes
+            else None
+        )
 
     def __post_init__(self) -> None:
         at_least = {
@@ -126,6 +139,7 @@ class JobConfig:
             "drill_interval_s",
             "setup_timeout_s",
             "spare_timeout_s",
+            "resize_wait_s",
             "report_grace_s",
             "gather_s",
             "refill_delay_s",
@@ -146,6 +160,8 @@ class JobConfig:
         ):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise ValueError(f"{name} must be a finite number of seconds, not {getattr(self, name)}")
+        if self.min_nodes and not (0 < self.min_nodes < self.nodes and self.ranks_per_node):
+            raise ValueError(f"min_nodes must be below nodes, with ranks_per_node set, not {self.min_nodes}")
         if self.replace_unit not in ("auto", "rank", "node"):
             raise ValueError(f"replace_unit must be auto, rank or node, not {self.replace_unit!r}")
         if self.redundancy not in ("auto", "mirror", "off"):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, Literal
 
@@ -41,6 +41,7 @@ from keepstep.core.state.mirrors import Mirrors
 from keepstep.core.state.node_groups import NodeGroups
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeState
 from keepstep.core.state.preemptions import Preemptions
+from keepstep.core.state.resizing import ResizeState
 from keepstep.core.state.spares import BandwidthResults, SpareTest
 from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
@@ -231,6 +232,7 @@ class JobState:
     in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
     unrestorable: str = ""  # why no worker can restore a vacant rank
     checkpoints: CheckpointState = field(default_factory=CheckpointState)
+    resize: ResizeState = field(default_factory=ResizeState)
     policy: PolicyEngine = field(init=False)
     policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
@@ -257,6 +259,11 @@ class JobState:
     def setup_steps(self) -> int:
         """The published steps from which a lost rank is replaced."""
         return self.start_step + (TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps)
+
+    @property
+    def is_trying_size(self) -> bool:
+        """Whether the job has trained with another world size, and has yet to get past its setup with this one."""
+        return self.resize.trained_size not in (0, self.config.world_size)
 
     def committed_steps(self) -> int:
         """Return the most steps that a member is known to have committed, which `published` lags behind."""
@@ -421,8 +428,21 @@ class JobState:
         """Replace lost ranks from now on, instead of restarting all. A restarted controller must know that."""
         assert self.newest is not None
         if not self.setup_over:
-            self.setup_over = True
+            self.setup_over, self.resize.trained_size = True, self.config.world_size
             self.persist("note", {"about": "setup_over", "generation": self.newest.number})
+
+    def set_world_size(self, size: int) -> None:
+        """Start later workers with this size, and forget what is known by rank. All ranks must restart."""
+        self.config = replace(self.config, world_size=size)
+        self.resize.first_worker = self.members.next_number
+        self.resize.short_since_s = self.resize.larger = self.resize.save = None
+        self.replicas = ReplicaTable(size)
+        self.forget_shards()
+        self.verification.unrestorable, self.verification.cached = {}, {}
+        self.members.launch.ranks, self.moves.by_rank, self.moves.pending = {}, {}, False
+        self.members.launch.restart_count += bool(self.generations)
+        self.start_failures = 0
+        self.same_failures.clear()
 
     def note_checkpoint(self, event: str, **facts: Any) -> None:
         """Persist and count a save, a resume or a rollback."""
@@ -453,6 +473,7 @@ class JobState:
                     master_addr=launch.master_addr,
                     restart_count=launch.restart_count,
                     bootstrap=bootstrap,
+                    world_size=self.config.world_size if self.config.min_nodes else 0,
                 )
             )
         return [new.number for new in started]
@@ -542,6 +563,13 @@ class JobState:
             steps, how = (self.final_step, "finished") if finished else (self.committed_steps(), "ended")
             progress = checkpoints.progress(self.config.job, steps, how, now_s)
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
+
+    def end_or_resize(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
+        """Like `end`, for a failure that a new world size may have caused. `job.shutdown` then tries another."""
+        if not self.is_trying_size:
+            self.end(exit_code, reason, now_s, by=by)
+        elif self.ending is None:
+            self.ending = PendingExit(exit_code=exit_code, reason=reason, until_s=now_s, by=by)
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "", signal: str = "") -> None:
         """End the job immediately.

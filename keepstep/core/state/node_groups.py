@@ -15,7 +15,7 @@ class NodeGroups:
     """What the controller remembers in order to keep each node group on one node.
 
     Attributes:
-        by_rank: The groups of the first generation, filled on first use.
+        by_rank: The groups of the first generation with the current size, filled on first use.
         detached: Ranks that a user has migrated away from their groups.
         last_failure: The worker that failed last on each slot, and when.
         avoided_until_s: Slots that are not quarantined, but are used only if there is no other.

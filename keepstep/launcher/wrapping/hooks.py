@@ -115,8 +115,11 @@ def _report_unprotected(reason: str, fix: str = f"Use: {DIRECT_COMMAND}") -> Non
 
 def _on_launch_agent(config: Any, entrypoint: Any, args: list[Any], **_: Any) -> dict[int, None]:
     """Replace torchrun's agent, which accelerate, trl, fabric and others use too."""
-    if config.min_nodes != config.max_nodes:
-        raise _UnsupportedLaunchError("its number of nodes is elastic", f"Use --nnodes {config.max_nodes}")
+    is_elastic = config.min_nodes != config.max_nodes
+    if is_elastic and config.rdzv_endpoint.rpartition(":")[2] in ("", "0"):
+        raise _UnsupportedLaunchError(
+            "it has a range of nodes, but no port for them to join", "Use --nnodes 1"
+        )
     if getattr(entrypoint, "__name__", "") == "run_script_path":  # --run-path
         entrypoint = sys.executable
     if not isinstance(entrypoint, str):
@@ -128,7 +131,7 @@ def _on_launch_agent(config: Any, entrypoint: Any, args: list[Any], **_: Any) ->
         if (value := getattr(config, key, default)) != default
     }
     flags |= {
-        "nnodes": config.max_nodes,
+        "nnodes": f"{config.min_nodes}:{config.max_nodes}" if is_elastic else config.max_nodes,
         "nproc_per_node": config.nproc_per_node,
         "rdzv_id": None if _GENERATED_RUN_ID.fullmatch(config.run_id) else config.run_id,
         "tee": _streams(logs._tee),

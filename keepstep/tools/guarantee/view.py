@@ -131,6 +131,7 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
         _years(report),
         _costs(report),
         *_checkpoints(report["checkpoints"]),
+        *_resizes(report["resizes"]),
         Section(
             title="Causes and outcomes",
             head=("cause", "failures", "outcome", "failures"),
@@ -156,6 +157,13 @@ def _checkpoints(counts: Mapping[str, int]) -> list[Section]:
             f"Resumes that applied changes, after which the run is no longer the same one: {changed}."
         )
     return [Section(title="Checkpoints", text=text, head=("", "count", "steps lost"), rows=rows)]
+
+
+def _resizes(resizes: Sequence[Mapping[str, Any]]) -> list[Section]:
+    head = ("time", "job", "step", "from", "to")
+    rows = [[str(resize[key]) for key in head] for resize in resizes]
+    text = ["The steps after each change are not bit-identical to a run without it."]
+    return [Section(title="Changes of world size", text=text, head=head, rows=rows)] if rows else []
 
 
 def _ledgers(ledgers: Sequence[Mapping[str, Any]]) -> Section:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import traceback
 import zlib
@@ -11,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from keepstep.core.events import FingerprintTaken, ReplicaChecked, StateDescribed
+from keepstep.core.events import FingerprintTaken, PriorUpdatesCounted, ReplicaChecked, StateDescribed
 from keepstep.core.replicas.comparison import encode
 from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
 from keepstep.transparent.tensors.layout import (
@@ -53,11 +54,22 @@ class StateReports:
         self._digested: dict[str, Tensor] = {}  # kept for the final digest, which follows the script's end
         self.described = False
         self._failed = False
+        self._has_counted = False
 
     @property
     def _first_step(self) -> int:
         """The step at which all ranks describe their state. One from a checkpoint is complete when it is restored."""
         return max(FINGERPRINT_STEP, self._session.checkpoints.start_step)
+
+    def count_prior_updates(self, optimizer: Optimizer) -> None:
+        """Report once how far the script's own checkpoint has advanced an optimizer that counts, such as Adam."""
+        session, has_counted, self._has_counted = self._session, self._has_counted, True
+        if has_counted or session.rank:
+            return
+        # Without a count, a resize is charged with all steps since the script started.
+        with contextlib.suppress(Exception):
+            updates = int(next(iter(optimizer.state.values()))["step"]) - (session.segment.step + 1)
+            session.link.send(PriorUpdatesCounted(worker=session.worker, updates=updates))
 
     def after_update(self, optimizer: Optimizer, *, recovering: bool) -> None:
         """Call once the update is counted, before the script continues. A replacement calls it after its restore."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from keepstep.checkpoint.background import describe_error
-from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
+from keepstep.core.actions import ContinueTraining, DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
 from keepstep.core.checkpoints.barrier import BarrierRequest
 from keepstep.core.checkpoints.types import MAX_CHANGES, CheckpointSpec
@@ -113,6 +113,8 @@ class CheckpointControl:
         self._due = BarrierRequest.NONE
         self._leads = False  # whether the due save is this worker's request
         self._holds = False
+        self._begun = ""  # the name of the newest save
+        self._released = ""  # the save after which it need not hold; it may be told so before that begins
         self._lineages: dict[str, tuple[int, str, float]] = {}  # by name, until the part is written
         self._emergency_saves: deque[RescueCheckpoint] = deque()
         self._position: tuple[int, str] | None = None
@@ -121,6 +123,7 @@ class CheckpointControl:
         """Subscribe to the controller's requests, and defer SIGTERM. Call it on the main thread."""
         if self._spec is not None:
             self._session.subscribe(SaveCheckpoint, self._on_request)
+            self._session.subscribe(ContinueTraining, self._on_continue)
             self._session.subscribe(RescueCheckpoint, self._on_emergency_save)
             self._session.subscribe(DeliverSignal, self._on_deliver)
             stop_signal.defer(self._on_sigterm)
@@ -244,11 +247,14 @@ class CheckpointControl:
     def begin(self, step: int, lineage: str) -> str:
         """Start the save that is due, of `step` committed steps, and return the name of its directory."""
         assert self._spec is not None and self._barrier is not None
-        name = self._spec.name(step, self._barrier.number)
+        name = self._begun = self._spec.name(step, self._barrier.number)
         self._holds, self._due = self._due is BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
         self._lineages[name] = (step, lineage, time.monotonic())
         if self._leads:
-            self._send(CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds))
+            grows = self._signaled is not None and self._signaled.grows
+            self._send(
+                CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds, grows=grows)
+            )
         return name
 
     def written(self, name: str, rank: int, *, bytes: int = 0, stall_s: float = 0.0, error: str = "") -> None:
@@ -276,13 +282,22 @@ class CheckpointControl:
         session, until_s = self._session, time.monotonic() + self._spec.timeout_s + SLACK_S
         session.segment.enter(Phase.WAITING)
         machine = session.machine
-        while self._holds and time.monotonic() < until_s:
+        while self._is_held and time.monotonic() < until_s:
             if machine.generation is not self._barrier or machine.next_generation is not None:
                 break  # the controller asks again in the new generation
             self.serve_emergency_save()
             with session.lock:
-                session.lock.wait_for(lambda: self.emergency_save_due or not self._holds, POLL_S)
+                session.lock.wait_for(lambda: self.emergency_save_due or not self._is_held, POLL_S)
         self._holds = False
+
+    @property
+    def _is_held(self) -> bool:
+        return self._holds and self._begun != self._released
+
+    def _on_continue(self, message: ContinueTraining) -> None:
+        with self._session.lock:
+            self._released = message.name
+            self._session.lock.notify_all()
 
     # ---- saving with ranks missing --------------------------------------------------------------
 

@@ -6,10 +6,11 @@ import pickle
 from dataclasses import replace
 
 from keepstep.core.actions import Action
-from keepstep.core.events import Event, Ticked
+from keepstep.core.events import AgentJoined, Event, Ticked
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_state import JobState
-from tests.unit.core.checkpointing_job import SPEC, CheckpointingJob
+from tests.model.checkpoints.world import SaveWorld
+from tests.unit.core.checkpointing_job import SPEC, CheckpointingJob, ElasticJob
 
 SAVE_DUE = "the interval has passed"
 
@@ -17,10 +18,16 @@ SAVE_DUE = "the interval has passed"
 class Controllers:
     """Interns the controller's states. Its clock stands still, so no timeout can hide a missing rule."""
 
-    def __init__(self, world_size: int, spares: int) -> None:
-        job = CheckpointingJob(
-            SPEC, world_size=world_size, spares=spares, setup_steps=1, gather_s=0.0, report_grace_s=0.0
-        )
+    def __init__(self, world: SaveWorld) -> None:
+        size, config = len(world.shards), {"setup_steps": 1, "gather_s": 0.0, "report_grace_s": 0.0}
+        if world.is_elastic:
+            job = ElasticJob(size - 1, size + 1, joined=0, resize_wait_s=0.0, **config)
+            job.state.set_world_size(size)
+            job.state.absent = {f"node{node}" for node in range(size)}  # or it would start on the first
+            for node in range(size):
+                job.join(node)
+        else:
+            job = CheckpointingJob(SPEC, world_size=size, spares=world.spares, **config)
         job.find().start_ranks().train(1)
         self._now_s = job.now_s
         self._states: dict[str, JobMachine] = {}
@@ -29,7 +36,7 @@ class Controllers:
 
     def step(self, machine: JobMachine, event: Event | str) -> tuple[JobMachine, list[Action]]:
         """Return the state and the actions after an event or `SAVE_DUE`. `machine` is not modified."""
-        key = (id(machine), event)
+        key = (id(machine), event.node if isinstance(event, AgentJoined) else event)
         if key not in self._steps:
             after = pickle.loads(pickle.dumps(machine))  # noqa: S301 - faster than deepcopy
             if event == SAVE_DUE:
@@ -46,6 +53,7 @@ def _relevant(state: JobState) -> str:
         (
             replace(checkpoints, totals=checkpoints.saved_step),
             state.generations,
+            (state.resize, sorted(state.members.slots)),
             [worker.stage for worker in state.members.workers.values()],
             (state.failure_report is None, state.incident is None, sorted(state.resumed)),
             (moves.pending, moves.by_rank, moves.retired),

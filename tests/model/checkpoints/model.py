@@ -2,8 +2,8 @@
 
 Each worker has a production `CheckpointControl`, whose requests share the commit barrier with planned switches. The
 production `JobMachine` replaces the modelled controller. The added invariants: a checkpoint has every rank's part
-of one state, checkpoints are committed in order, nothing waits for a timeout, and a stop loses no step unless a
-survivor dies during the emergency save.
+of one state, checkpoints are committed in order, nothing waits for a timeout, and neither a stop nor a resize
+loses a step unless a survivor dies during the emergency save. A job that does not grow after all trains on.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ class SaveModel(Model):
         super().__init__(world)
         self.control_class = control
         self.ranks = range(len(world.shards))
-        self.controllers = Controllers(len(self.ranks), world.spares)
+        self.controllers = Controllers(world)
 
     def empty_state(self) -> SaveState:
         world, state = self.world, SaveState()
         sessions = (Session(self.machine(x)) for x in range(len(self.ranks) + world.spares))
         state.savers = tuple(Saver(self.control_class(one, SPEC, print, print)) for one in sessions)
         state.job, state.allowed_steps = self.controllers.first, world.fault_steps
-        state.budget = {"save": world.save, "stop": world.stop}
+        state.budget = {"save": world.save, "stop": world.stop, "join": world.join, "leave": world.leave}
         return state
 
     # ---- moves ----------------------------------------------------------------------------------
 
     def moves(self, state: SaveState) -> Iterator[Move]:
-        if state.job.state.stopping:
+        if state.job.state.stopping or state.job.state.restarting:
             return
         moves = list(super().moves(state))
         yield from moves
@@ -68,12 +68,18 @@ class SaveModel(Model):
     def worker_moves(self, state: SaveState, x: int, process: Process) -> Iterator[Move]:
         saver, generation = state.savers[x], process.machine.generation
         yield from super().worker_moves(state, x, process)
+        if (
+            process.stage == "held"
+            and saver.control._released == saver.control._begun
+            and process.machine.phase is P.RUN
+        ):
+            yield self.move(state, f"w{x} is released", partial(self.begin, x=x))
         if saver.writes:
             yield self.move(state, f"w{x} has written {saver.writes[0].name}", partial(self.write, x=x))
         if saver.commands:
             command, newer = saver.commands[0], state.ledger[generation.number + 1 if generation else 0 :]
             # An emergency save is the last message, so it follows every announcement.
-            if isinstance(command, act.SaveCheckpoint) or not any(
+            if not isinstance(command, act.RescueCheckpoint) or not any(
                 entry.announced and x in entry.generation.members for entry in newer
             ):
                 yield self.move(state, f"w{x} receives {command}", partial(self.receive, x=x))
@@ -84,8 +90,18 @@ class SaveModel(Model):
             if saver.reports:
                 yield go(f"the controller receives {saver.reports[0]}", partial(self.deliver, x=x))
         job = state.job.state
-        if job.checkpoints.last is not None:
+        if job.checkpoints.last is not None and not job.checkpoints.last.shrinks:
             return
+        if state.budget["join"]:
+            yield go(
+                "JOIN", partial(self.spend, kind="join", events=[evt.AgentJoined(node="new", slots=1)]), True
+            )
+        elif state.budget["leave"]:
+            yield go(
+                "LEAVE",
+                partial(self.spend, kind="leave", events=[evt.AgentLost(node="new", reason="")]),
+                True,
+            )
         for kind, event in (("save", SAVE_DUE), ("stop", evt.StopRequested(signal="SIGTERM"))):
             if state.budget[kind]:
                 yield go(kind.upper(), partial(self.spend, kind=kind, events=[event]), True)
@@ -126,7 +142,11 @@ class SaveModel(Model):
             match action:
                 case act.Announce():
                     self.announce(state, action)
-                case act.SaveCheckpoint(worker=x) | act.RescueCheckpoint(worker=x):
+                case (
+                    act.SaveCheckpoint(worker=x)
+                    | act.RescueCheckpoint(worker=x)
+                    | act.ContinueTraining(worker=x)
+                ):
                     state.change(x, commands=(*state.savers[x].commands, action))
                 case act.KillWorker(worker=x) if x in state.job.state.moves.retired:
                     self.retire(state, x)
@@ -174,6 +194,8 @@ class SaveModel(Model):
         with self.control(state, x) as control:
             if isinstance(command, act.SaveCheckpoint):
                 control._on_request(command)
+            elif isinstance(command, act.ContinueTraining):
+                control._on_continue(command)
             else:
                 control._on_emergency_save(command)
                 control.serve_emergency_save()
@@ -206,7 +228,7 @@ class SaveModel(Model):
                 name = control.begin(process.machine.step_count, process.machine.lineage.digest)
                 part = Part(name, process.machine.generation.rank_of(x), process.content)
                 state.change(x, writes=(*state.savers[x].writes, part))
-                control.hold()
+            control.hold()
             super().begin(state, x)
 
     def write(self, state: SaveState, x: int) -> None:
@@ -238,7 +260,8 @@ class SaveModel(Model):
     def crash(self, state: SaveState, x: int) -> None:
         super().crash(state, x)
         state.rescuer_lost |= state.savers[x].control._position is not None
-        self.post(state, x, evt.WorkerExited(worker=x, status=-9))
+        lost = evt.AgentLost(node=f"node{x}", reason="")
+        self.post(state, x, lost if self.world.is_elastic else evt.WorkerExited(worker=x, status=-9))
 
     # ---- invariants -----------------------------------------------------------------------------
 
@@ -246,19 +269,23 @@ class SaveModel(Model):
         if found := super().violation(state):
             return found
         job = state.job.state
-        if job.over or job.restarting:
+        if job.over or (job.restarting and not job.resize.first_worker):
             return "the job ends or rolls back"
         steps = max(len(p.content) for p in state.processes if p.alive and p.content is not None)
+        if job.restarting and state.committed < steps and not state.rescuer_lost:
+            return f"the resize loses step {steps}"
         saved = job.stopping and "is saved" in job.stopping.reason
         if job.stopping and (state.committed < steps if saved else not state.rescuer_lost):
             return f"the stop loses step {steps}: {job.stopping.reason}"
         return ""
 
     def is_goal(self, state: SaveState) -> bool:
-        """Return whether the job has stopped, or trains and is free to start its next save."""
+        """Return whether the job has stopped or resizes, or trains and is free to start its next save."""
         job, newest = state.job.state, state.ledger[-1].generation
-        if job.stopping:
+        if job.stopping or job.restarting:
             return True
+        if job.resize.save or any(p.alive and p.stage == "held" for p in state.processes):
+            return False
         checkpoints = job.checkpoints
         blocked = any(save.generation == newest.number for save in checkpoints.saves.values())
         ranks = [state.processes[x] for x in newest.ranks]

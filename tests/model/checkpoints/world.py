@@ -16,12 +16,16 @@ class SaveWorld(World):
     """A world with `save` periodic saves and `stop` stop signals, which come at any moment.
 
     The ranks train `fault_steps` steps in every order. They continue up to `steps` only if the job needs that.
+    An elastic job has one rank on each node, which a crash takes with it. Another node may `join`, and then `leave`.
     """
 
     steps: int = 6
     fault_steps: int = 1
     save: int = 0
     stop: int = 0
+    is_elastic: bool = False
+    join: int = 0
+    leave: int = 0
 
 
 class Part(NamedTuple):
@@ -52,6 +56,8 @@ class Saver(NamedTuple):
             c._due,
             c._leads,
             c._holds,
+            c._holds and c._begun,
+            c._released,
             c._position,
         )
 

@@ -14,6 +14,8 @@ SAVE = SaveWorld(shards="aa", spares=2, save=1)
 STOP = SaveWorld(shards="aa", spares=2, stop=1)
 SAVE_AND_STOP = replace(SAVE, stop=1)
 MIGRATED = replace(STOP, plan=1)
+SHRINK = SaveWorld(shards="aa", spares=0, is_elastic=True, crash=1)
+GROW = SaveWorld(shards="aa", spares=0, is_elastic=True, join=1)
 
 QUICK = {
     "saves: a stop": SAVE_AND_STOP,
@@ -22,8 +24,16 @@ QUICK = {
     "last save: a crash": replace(STOP, crash=1),
     "last save: a spurious failure": replace(STOP, flaky=1),
     "last save: migration": MIGRATED,
+    "shrink: a stop": replace(SHRINK, stop=1),
+    "grow: the node leaves": replace(GROW, leave=1),
+    "grow: a stop": replace(GROW, stop=1),
 }
 FULL = {
+    "shrink: a save": replace(SHRINK, save=1),
+    "shrink: three replicas": replace(SHRINK, shards="aaa"),
+    "grow: a save": replace(GROW, save=1),
+    "grow: a spurious failure": replace(GROW, flaky=1),
+    "grow: the node leaves, a stop": replace(GROW, leave=1, stop=1),
     "saves: migration": replace(SAVE, plan=1),
     "saves: migration, a crash": replace(SAVE, plan=1, crash=1),
     "saves: a stop, a crash": replace(SAVE_AND_STOP, crash=1),
@@ -63,10 +73,19 @@ class WithoutSecondSignal(CheckpointControl):
         return pending
 
 
+class WithoutRelease(CheckpointControl):
+    """Keeps waiting after the job has decided not to grow."""
+
+    def _on_continue(self, message: object) -> None:
+        pass
+
+
 STUCK = "no move is left"
 MUTANTS = {
     "save together": Mutant(SAVE_AND_STOP, STUCK, {"control": WithoutAgreement}),
     "hold": Mutant(replace(STOP, fault_steps=2), "the stop loses step 2", {"control": WithoutHold}),
+    "hold to grow": Mutant(replace(GROW, fault_steps=2), "the resize loses step 2", {"control": WithoutHold}),
+    "release": Mutant(replace(GROW, leave=1), STUCK, {"control": WithoutRelease}),
     "signal again": Mutant(MIGRATED, STUCK, {"control": WithoutSecondSignal}),
 }
 SUITE = Suite(SaveModel, QUICK, FULL, MUTANTS)

@@ -49,7 +49,11 @@ def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("run --log-dir train.py train.py", "cannot write the log directory train.py"),
         ("run --nnodes 2 train.py", "--nnodes 2 needs --rdzv-endpoint HOST:PORT"),
         ("run --nnodes 2 --rdzv-endpoint 127.0.0.1:1 train.py", "needs a token"),
-        ("run --nnodes 1:4 train.py", "--nnodes must be a single number, not 1:4: the world size is fixed"),
+        ("run --nnodes 1:4 train.py", "--nnodes 1:4 needs --rdzv-endpoint"),
+        ("run --nnodes 4:2 train.py", "--nnodes must be MIN:MAX with the smaller number first"),
+        ("run --nnodes 2: train.py", "--nnodes must be N or MIN:MAX"),
+        ("run --nnodes 1:2:3 train.py", "--nnodes must be N or MIN:MAX"),
+        ("run --nnodes 1:2 --mode observe train.py", "--nnodes 1:2 cannot be used with --mode observe"),
         ("run --nnodes two train.py", "--nnodes must be a whole number"),
         ("run --node-rank 1 train.py", "needs --rdzv-endpoint HOST:PORT"),
         (

@@ -76,7 +76,11 @@ class CheckpointingJob(Job):
 
     def begin_save(self, step):
         request, name = of(SaveCheckpoint, self.past)[-1], self.spec.name(step, self.generation.number)
-        self.send(CheckpointStarted(worker=request.worker, name=name, step=step, stop=request.stop))
+        self.send(
+            CheckpointStarted(
+                worker=request.worker, name=name, step=step, stop=request.stop, grows=request.grows
+            )
+        )
         return name
 
     def write(self, name, step, rank, *, worker=None, lineage="l", **facts):
@@ -107,3 +111,19 @@ class CheckpointingJob(Job):
 def training(*args, **config) -> CheckpointingJob:
     """Return a job that started with an empty directory and has committed 10 steps."""
     return CheckpointingJob(*args, **config).find().start_ranks().train(10)
+
+
+class ElasticJob(CheckpointingJob):
+    """A job with `--nnodes least:most`, of whose nodes `joined` have joined."""
+
+    def __init__(self, least=2, most=4, *, joined=None, per_node=1, spec=SPEC, **config):
+        sizes = {"world_size": most * per_node, "nodes": most, "min_nodes": least, "ranks_per_node": per_node}
+        self.config = JobConfig(**sizes, checkpoints=spec, **config)
+        Job.__init__(self, JobMachine(self.config))
+        self.spec, self.state = spec, self.machine.state
+        for node in range(most if joined is None else joined):
+            self.join(node)
+
+    def join(self, node, workers=()):
+        slots = self.config.ranks_per_node
+        self.send(AgentJoined(node=f"node{node}", peer=f"node{node}:1", slots=slots, workers=workers))

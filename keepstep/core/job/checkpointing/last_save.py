@@ -1,4 +1,4 @@
-"""Save the last committed step before the job stops on a signal, or gives up for lack of a spare.
+"""Save the last committed step before the job stops on a signal, or shrinks or gives up for lack of a spare.
 
 With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
 failed step it is an emergency save: the survivors that are furthest write their own parts and those of all other ranks.
@@ -33,9 +33,26 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
     if event.hard or event.refusal or not (checkpoints.last or _can_save(state)):
         checkpoints.last = checkpoints.request = None
         stop_workers(state, event, now_s)
-    elif checkpoints.last is None:
+    elif checkpoints.last is None or checkpoints.last.shrinks:
         signal = event.signal or "SIGTERM"
-        _begin(state, 0, f"stopping on {signal}", signal, now_s)
+        shrinking, growth, state.resize.save = checkpoints.last, state.resize.save, None
+        last = _begin(state, 0, f"stopping on {signal}", signal, now_s)
+        # A save for a resize that is under way becomes the last one.
+        if shrinking is not None:
+            last.emergency_save, last.is_repeat = shrinking.emergency_save, shrinking.is_repeat
+        elif growth is not None and growth.name in checkpoints.saves:
+            checkpoints.saves[growth.name].trigger = "stop"
+
+
+def save_to_shrink(state: JobState, reason: str, now_s: float) -> bool:
+    """Begin an emergency save, after which `job.resizing` restarts the ranks. Returns False if none is possible."""
+    if not _can_save(state):
+        return False
+    # The survivors never train again, so a later controller must not give their peers' ranks to spares.
+    state.persist("note", {"about": "shrinking", "reason": reason})
+    last = _begin(state, 0, reason, "", now_s, shrinks=True)
+    _save(state, last, now_s)
+    return True
 
 
 def give_up(state: JobState, exit_code: int, reason: str, now_s: float) -> None:
@@ -58,28 +75,33 @@ def _can_save(state: JobState) -> bool:
     return state.committed_steps() > state.start_step
 
 
-def _begin(state: JobState, exit_code: int, reason: str, signal: str, now_s: float) -> None:
+def _begin(
+    state: JobState, exit_code: int, reason: str, signal: str, now_s: float, *, shrinks: bool = False
+) -> LastSave:
     timeout_s = settings(state).timeout_s
-    state.checkpoints.last = LastSave(
-        exit_code=exit_code, reason=reason, signal=signal, until_s=now_s + timeout_s
+    last = state.checkpoints.last = LastSave(
+        exit_code=exit_code, reason=reason, signal=signal, until_s=now_s + timeout_s, shrinks=shrinks
     )
     state.waiting = None
     state.log(f"{reason}: saving a checkpoint first (timeout {timeout_s:.0f} s)", "warning")
     connected = (name for name, node in state.nodes.items() if node.link is AgentConnectionState.CONNECTED)
-    state.actions.extend(StayForCheckpoint(node=name) for name in connected)
+    if not shrinks:
+        state.actions.extend(StayForCheckpoint(node=name) for name in connected)
+    return last
 
 
 def advance_last_save(state: JobState, now_s: float) -> None:
     """Choose how to save, and stop or end the job once that is over."""
     checkpoints, last = state.checkpoints, state.checkpoints.last
     assert last is not None
+    last.until_s = min(last.until_s, now_s + settings(state).timeout_s)  # a restored one has no deadline yet
     if not last.outcome and (now_s >= last.until_s or state.ending or state.restarting):
         if now_s >= last.until_s:
             state.log(f"no checkpoint was complete after {settings(state).timeout_s:g} s", "error")
         last.outcome = unsaved_outcome(state)
     if not last.outcome and not state.finishing:  # a job that finishes in time needs no checkpoint
         _save(state, last, now_s)
-    if not last.outcome:
+    if not last.outcome or last.shrinks:
         return
     checkpoints.last = checkpoints.request = None
     if last.signal:
@@ -90,13 +112,15 @@ def advance_last_save(state: JobState, now_s: float) -> None:
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:
     checkpoints, report = state.checkpoints, state.failure_report
+    if last.is_repeat and state.absent:
+        return
     if last.emergency_save is None:
         running = running_generation(state)
         for save in checkpoints.saves.values():
             # A rank that reports a failure may have missed the barrier, and then never writes its part.
             if save.trigger == "stop" and save.generation == running and (report is None or save.committer):
                 return  # it fails if one of its writers is lost
-        if not state.gone() and report is None:
+        if not state.gone() and report is None and not last.is_repeat:
             request_save(state, now_s, stop=True)
             return
         last.emergency_save = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
@@ -156,6 +180,7 @@ def _assign_writers(
             parts[writer].append(rank)
         writers.append(writer)
     name = settings(state).name(step, state.newest.number, emergency_save=True)
+    name += str(state.checkpoints.new_serial(now_s)) if last.is_repeat else ""
     open_save(state, name, step, "rescue", state.newest.number, writers, now_s)
     for worker, ranks in parts.items():
         state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks)))

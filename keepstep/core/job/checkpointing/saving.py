@@ -47,8 +47,8 @@ def advance_saves(state: JobState, now_s: float) -> None:
         checkpoints.obstacle = why
         if why:
             state.log(f"no checkpoints are saved: {why}", "error")
-    if checkpoints.last is not None and not state.finishing:
-        return  # the last save makes its own request
+    if (checkpoints.last or state.resize.save) and not state.finishing:
+        return  # these saves make their own requests
     if not _may_request(state):
         checkpoints.request = None
         return
@@ -75,7 +75,9 @@ def _may_request(state: JobState) -> bool:
     return not any(save.generation == newest.number for save in checkpoints.saves.values())
 
 
-def request_save(state: JobState, now_s: float, *, multiple_of: int = 1, stop: bool = False) -> None:
+def request_save(
+    state: JobState, now_s: float, *, multiple_of: int = 1, stop: bool = False, grows: bool = False
+) -> None:
     """Ask rank 0 to signal a save, and repeat that until it has."""
     checkpoints, newest = state.checkpoints, state.newest
     assert newest is not None
@@ -87,7 +89,9 @@ def request_save(state: JobState, now_s: float, *, multiple_of: int = 1, stop: b
     if now_s >= request.repeat_s:
         request.repeat_s = now_s + REQUEST_REPEAT_S
         state.actions.append(
-            SaveCheckpoint(worker=newest.ranks[0], serial=request.serial, multiple_of=multiple_of, stop=stop)
+            SaveCheckpoint(
+                worker=newest.ranks[0], serial=request.serial, multiple_of=multiple_of, stop=stop, grows=grows
+            )
         )
 
 
@@ -99,7 +103,7 @@ def save_deadlines(state: JobState) -> list[float | None]:
         deadlines += [save.until_s, save.repeat_s if save.committer else None]
     if checkpoints.request is not None:
         deadlines.append(checkpoints.request.repeat_s)
-    elif checkpoints.last is None and _may_request(state):
+    elif checkpoints.last is None and state.resize.save is None and _may_request(state):
         deadlines.append(checkpoints.next_s or 0.0)
     return deadlines
 
@@ -183,7 +187,7 @@ def save_committed(state: JobState, event: CheckpointCommitted, now_s: float) ->
     checkpoints.next_s = save.started_s + interval_s(settings(state), checkpoints)
     pause = f", training paused for {save.stall_s:.3f} s" if save.trigger == "interval" else ""
     state.log(f"saved step {save.step} in {save.name}: {size(save.bytes)} in {seconds:.1f} s{pause}")
-    if checkpoints.last is not None and save.trigger != "interval":
+    if checkpoints.last is not None and save.is_last:
         checkpoints.last.outcome = saved_outcome(save.step)
 
 
@@ -196,7 +200,7 @@ def saved_outcome(step: int) -> str:
 
 
 def _advance_save(state: JobState, save: Save, now_s: float) -> None:
-    complete = len(save.reported) == state.config.world_size
+    complete = len(save.reported) == len(save.writers)
     if now_s >= save.until_s:
         limit = f"--checkpoint-timeout ({settings(state).timeout_s:g} s)"
         fail(state, save, f"it did not finish within {limit}", now_s)
@@ -228,7 +232,14 @@ def _commit(state: JobState, save: Save, now_s: float) -> None:
     assert save.lineage is not None
     save.committer, mode = node, state.members.launch.mode or MODEL_AWARE
     state.actions.append(
-        CommitCheckpoint(node=node, name=save.name, step=save.step, lineage=save.lineage, mode=mode)
+        CommitCheckpoint(
+            node=node,
+            name=save.name,
+            step=save.step,
+            lineage=save.lineage,
+            mode=mode,
+            world_size=len(save.writers),
+        )
     )
 
 
@@ -246,7 +257,7 @@ def fail(state: JobState, save: Save, reason: str, now_s: float, *, decisive: bo
     retry = f"in {delay_s:.0f} s" if delay_s >= 1 else "soon"
     then = f". Training continues, and the save is retried {retry}" if continues else ""
     state.log(f"cannot save step {save.step}: {reason.rstrip('.')}{then}", "error")
-    if checkpoints.last is not None and save.trigger != "interval" and decisive:
+    if checkpoints.last is not None and save.is_last and decisive:
         checkpoints.last.outcome = unsaved_outcome(state)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from keepstep.core.actions import ContinueTraining
 from keepstep.core.events import AgentJoined
 from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
 from keepstep.core.job.failures.worker_loss import process_lost
@@ -70,6 +71,8 @@ def _resend_commands(state: JobState, node: str) -> None:
             state.members.set_warm_up_requested(worker, False)
             if not state.restarting:
                 state.stand_by(worker)
+        elif state.resize.released and state.is_member(worker.number):
+            state.actions.append(ContinueTraining(worker=worker.number, name=state.resize.released))
 
 
 def _readmit(state: JobState, worker: Worker, now_s: float) -> None:
@@ -98,6 +101,7 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
     if not known or link is AgentConnectionState.LOST:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
+        state.resize.failed_sizes.clear()  # a broken node may have been the cause
     if known and link is not AgentConnectionState.CONNECTED and event.node not in state.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)

@@ -81,7 +81,7 @@ def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, n
         until_s = now_s + state.config.exit_wait_s
         state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="exit")
     elif refusal:
-        state.end(EXIT_USAGE, refusal, now_s, by="usage")
+        state.end_or_resize(EXIT_USAGE, refusal, now_s, by="usage")
     elif state.failure_report is not None:
         state.failure_report.until_s = now_s + state.config.report_grace_s
 
@@ -119,7 +119,9 @@ def _spare_lost(
         state.members.launch.exited_without_init = True
     if runs_unprotected(state) or (state.transparent and worker.number in state.members.launch.ranks):
         return  # see `first_start.supervise`
-    if before is WorkerStage.STARTING:
+    if state.config.min_nodes and worker.node not in state.members.slots:
+        pass  # the job shrinks if it needed that node
+    elif before is WorkerStage.STARTING:
         state.start_failures += 1
         code = exit_code_of(status)
         first = not state.generations
@@ -137,7 +139,7 @@ def _spare_lost(
             )
         elif state.restarting and state.start_failures >= state.config.start_failure_limit:
             reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
-            state.end(code or 1, reason, now_s)
+            state.end_or_resize(code or 1, reason, now_s)
     elif exited_during_warmup(worker) and not state.transparent:
         hot_spare_warmup_failed(state)
     if state.over is None:
@@ -188,7 +190,7 @@ def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: f
         return
     why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
     if not state.transparent:
-        state.end(state.last_exit_code, f"{victim.reason}: {why}", now_s)
+        state.end_or_resize(state.last_exit_code, f"{victim.reason}: {why}", now_s)
         return
     assert state.incident is not None
     first = next(other for other in state.incident.victims if other.rank == victim.rank)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
-from itertools import chain, filterfalse
+from itertools import chain, filterfalse, takewhile
 
 from keepstep.core.job.protection.copies import survives_without_nodes
 from keepstep.core.state.job_state import JobState
@@ -106,9 +106,11 @@ def group_of(state: JobState, rank: int) -> NodeGroup:
 def initial_groups(state: JobState) -> dict[int, NodeGroup]:
     """Map each rank to the ranks that started on its node."""
     groups = state.node_groups
-    if not groups.by_rank:
+    size = len(state.generations[-1].ranks)
+    if len(groups.by_rank) != size:
+        *_, first = takewhile(lambda generation: len(generation.ranks) == size, reversed(state.generations))
         by_node: dict[str, list[int]] = {}
-        for rank, number in enumerate(state.generations[0].ranks):
+        for rank, number in enumerate(first.ranks):
             by_node.setdefault(state.members.workers[number].node, []).append(rank)
         groups.by_rank = {rank: group for group in map(tuple, by_node.values()) for rank in group}
     return groups.by_rank

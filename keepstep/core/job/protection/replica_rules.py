@@ -148,7 +148,7 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
         elif kind == "generation":
             number, ranks = int(body["number"]), [int(worker) for worker in body["ranks"]]
             if body["fresh"]:
-                replica_table, mirrors = ReplicaTable(replica_table.world_size), Mirrors()
+                replica_table, mirrors = ReplicaTable(len(ranks)), Mirrors()
         elif kind == "note" and body.get("about") == MIRRORS_NOTE:
             mirrors.restore(body)
         elif kind == "note" and body.get("about") == ABOUT:
