@@ -24,7 +24,7 @@ from keepstep.wire.messages import JobSpec
 SAME_CLOCK_S = 1.0  # smaller differences come from write latency or wall clock adjustments
 
 # Fields that identify a job. The others (spares, mode, limits) may change on resume.
-_IDENTITY = ("script", "args", "world_size", "launch")
+_IDENTITY = ("script", "args", "world_size", "min_nodes", "launch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,7 +153,7 @@ def _resumed_checkpoints(run_dir: RunDirectory, stored: JobSpec, spec: JobSpec) 
             f"{run_dir.path} holds an unfinished job that was started with {before}. Choose another --log-dir, "
             "or start the controller with the original arguments"
         )
-    return replace(new, run=old.run)
+    return replace(new, run=old.run, apply_changes=old.apply_changes)
 
 
 def _token(run_dir: RunDirectory) -> str:

@@ -48,6 +48,10 @@ def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:
     history += [counted(found["rollbacks"], "rollback")] if found["rollbacks"] else []
     if history:
         lines.append(f"{', '.join(history)}: {counted(found['steps_lost'], 'step')} lost")
+    for key, text in (("changed", "no longer the same run since"), ("ignored", "changes were ignored at")):
+        if note := found.get(key):
+            more = "; and more" if len(note["changes"]) > 3 else ""
+            lines.append(f"{text} step {note['step']}: {'; '.join(note['changes'][:3])}{more}")
     if found["obstacle"]:
         lines.append(f"no checkpoints are saved: {found['obstacle']}")
     elif found["last_error"]:
@@ -77,6 +81,8 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
 
     fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
     words = [status["job"], status["state"], *(f"{name} {value}" for name, value in fields.items())]
+    if sizes := status.get("size_range"):
+        words.append(f"world size {status['world_size']} (range {sizes[0]} to {sizes[1]})")
     title = Text("  ".join(words), style="bold")
     if not status["workers"]:
         return title

@@ -14,6 +14,15 @@ class CheckpointStarted(ResentEvent):
     name: str
     step: int
     stop: bool = False
+    grows: bool = False
+
+
+@message("PriorUpdatesCounted")
+class PriorUpdatesCounted(ResentEvent):
+    """By how many `updates` an unmodified script's optimizer is ahead of the job's step, from its own checkpoint."""
+
+    worker: int
+    updates: int
 
 
 @message("CheckpointWritten")
@@ -42,10 +51,17 @@ class CheckpointOffered(ResentEvent):
 
 @message("CheckpointRestored")
 class CheckpointRestored(ResentEvent):
-    """A member of a fresh generation has verified and loaded its part of the checkpoint."""
+    """A member of a fresh generation has verified and loaded its part of the checkpoint.
+
+    Attributes:
+        applied: The differences from the job that saved it which have taken effect.
+        ignored: Those that the checkpoint overrides.
+    """
 
     worker: int
     step: int
+    applied: tuple[str, ...] = ()
+    ignored: tuple[str, ...] = ()
 
 
 @message("CheckpointRejected")

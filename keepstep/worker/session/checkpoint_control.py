@@ -7,18 +7,19 @@ write with `written`, and calls `hold`.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from keepstep.checkpoint.background import describe_error
-from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
+from keepstep.core.actions import ContinueTraining, DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
 from keepstep.core.checkpoints.barrier import BarrierRequest
-from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.checkpoints.types import MAX_CHANGES, CheckpointSpec
 from keepstep.core.events import (
     CheckpointOffered,
     CheckpointRejected,
@@ -27,14 +28,17 @@ from keepstep.core.events import (
     CheckpointWritten,
     SignalDeferred,
 )
+from keepstep.core.state.launch import CHANGE_PREFIX
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import StateAdopted
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import stop_signal
 
 MAX_REASON_CHARS = 2000
+MAX_CHANGE_CHARS = 500
 SLACK_S = 30.0  # added to the controller's deadline, which normally ends a wait first
 POLL_S = 0.5
 
@@ -68,6 +72,19 @@ class CheckpointedSession(Protocol):
     def terminate(self, reason: str, *, status: int) -> NoReturn: ...
 
 
+def _log_changes(outcome: str, changes: Sequence[str]) -> tuple[str, ...]:
+    """Write all changes to this worker's log, and return as many as the controller needs."""
+    lines = [
+        for_terminal(change).encode(errors="backslashreplace").decode() for change in dict.fromkeys(changes)
+    ]
+    for line in lines:
+        print(f"{CHANGE_PREFIX.decode()}, {outcome}: {line}", file=sys.stderr, flush=True)
+    return tuple(
+        line if len(line) <= MAX_CHANGE_CHARS else f"{line[:MAX_CHANGE_CHARS]}..."
+        for line in lines[: MAX_CHANGES + 1]
+    )
+
+
 class CheckpointControl:
     """Connects a mode's checkpoint code to the controller. It does nothing if `spec` is None.
 
@@ -96,6 +113,8 @@ class CheckpointControl:
         self._due = BarrierRequest.NONE
         self._leads = False  # whether the due save is this worker's request
         self._holds = False
+        self._begun = ""  # the name of the newest save
+        self._released = ""  # the save after which it need not hold; it may be told so before that begins
         self._lineages: dict[str, tuple[int, str, float]] = {}  # by name, until the part is written
         self._emergency_saves: deque[RescueCheckpoint] = deque()
         self._position: tuple[int, str] | None = None
@@ -104,6 +123,7 @@ class CheckpointControl:
         """Subscribe to the controller's requests, and defer SIGTERM. Call it on the main thread."""
         if self._spec is not None:
             self._session.subscribe(SaveCheckpoint, self._on_request)
+            self._session.subscribe(ContinueTraining, self._on_continue)
             self._session.subscribe(RescueCheckpoint, self._on_emergency_save)
             self._session.subscribe(DeliverSignal, self._on_deliver)
             stop_signal.defer(self._on_sigterm)
@@ -145,12 +165,28 @@ class CheckpointControl:
             return None
         return self.directory / generation.checkpoint
 
-    def loaded(self, step: int, lineage: str) -> None:
-        """Continue from the verified checkpoint. Call it once the fresh generation is connected."""
+    @property
+    def applies_changes(self) -> bool:
+        """Whether the script's new settings replace those in `to_load`."""
+        path = self.to_load
+        return self._spec is not None and path is not None and self._spec.applies_changes_to(path.name)
+
+    def loaded(
+        self, step: int, lineage: str, *, applied: Sequence[str] = (), ignored: Sequence[str] = ()
+    ) -> None:
+        """Continue from the verified checkpoint. Call it once the fresh generation is connected.
+
+        Args:
+            step: The checkpoint's committed steps.
+            lineage: Their digest.
+            applied: One phrase for each change that has taken effect, such as "lr was 0.1 and is 0.01".
+            ignored: The same for the changes that the checkpoint overrides.
+        """
         session = self._session
         session.dispatch(StateAdopted(step=step, lineage=Lineage(lineage, step)))
         session.segment.step = session.segment.published = step
-        self._send(CheckpointRestored(worker=self._worker, step=step))
+        applied, ignored = _log_changes("applied", applied), _log_changes("ignored", ignored)
+        self._send(CheckpointRestored(worker=self._worker, step=step, applied=applied, ignored=ignored))
 
     def reject(self, reason: str, *, damaged: bool) -> NoReturn:
         """Give up loading. An older checkpoint is tried if this one is `damaged`, and otherwise the job ends."""
@@ -211,11 +247,14 @@ class CheckpointControl:
     def begin(self, step: int, lineage: str) -> str:
         """Start the save that is due, of `step` committed steps, and return the name of its directory."""
         assert self._spec is not None and self._barrier is not None
-        name = self._spec.name(step, self._barrier.number)
+        name = self._begun = self._spec.name(step, self._barrier.number)
         self._holds, self._due = self._due is BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
         self._lineages[name] = (step, lineage, time.monotonic())
         if self._leads:
-            self._send(CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds))
+            grows = self._signaled is not None and self._signaled.grows
+            self._send(
+                CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds, grows=grows)
+            )
         return name
 
     def written(self, name: str, rank: int, *, bytes: int = 0, stall_s: float = 0.0, error: str = "") -> None:
@@ -243,13 +282,22 @@ class CheckpointControl:
         session, until_s = self._session, time.monotonic() + self._spec.timeout_s + SLACK_S
         session.segment.enter(Phase.WAITING)
         machine = session.machine
-        while self._holds and time.monotonic() < until_s:
+        while self._is_held and time.monotonic() < until_s:
             if machine.generation is not self._barrier or machine.next_generation is not None:
                 break  # the controller asks again in the new generation
             self.serve_emergency_save()
             with session.lock:
-                session.lock.wait_for(lambda: self.emergency_save_due or not self._holds, POLL_S)
+                session.lock.wait_for(lambda: self.emergency_save_due or not self._is_held, POLL_S)
         self._holds = False
+
+    @property
+    def _is_held(self) -> bool:
+        return self._holds and self._begun != self._released
+
+    def _on_continue(self, message: ContinueTraining) -> None:
+        with self._session.lock:
+            self._released = message.name
+            self._session.lock.notify_all()
 
     # ---- saving with ranks missing --------------------------------------------------------------
 
