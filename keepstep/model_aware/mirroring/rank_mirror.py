@@ -142,6 +142,8 @@ class ModelAwareMirror:
         ):
             return
         self.active = bool(self.assignment.node)
+        for partitioned in self._protected.partitioned:
+            zero.inner_optimizer(partitioned)  # also if it steps later, log the settings that it will use
         self._mirror.log_update(after, _updater(optimizer), values.to_bytes())
 
     def before_optimizer(self, optimizer: Optimizer) -> None:

@@ -46,3 +46,8 @@ def test_four_ranks_go_to_three_and_back_within_an_epoch(tmp_path, arguments):
     assert ("the global batch changes from 12 to 9 samples" in second.output) != keeps_batch
     assert "the per-rank state of 1 removed rank is dropped: own" in second.output
     assert "starts with the script's initial value of own" in third.output
+
+
+def test_survivor_saves_the_last_update_of_a_zero_optimizer_that_steps_second(tmp_path):
+    run(tmp_path / "0", ("ddp", "zero"), 12, *NO_REPLACEMENT, ranks=2, faults=["rank=1,step=7,at=block_end"])
+    assert [entry.step for entry in list_checkpoints(tmp_path / "saved")] == [8]
