@@ -52,7 +52,7 @@ class RegistrationChecker:
             if isinstance(value, Optimizer):
                 self._registered |= optimizer_parts(name, value)
         self._others = [*protected.others.values(), *protected.per_rank.values()]
-        self._covered_schedulers = _schedulers_within(self._others)
+        self._covered_schedulers = schedulers_within(self._others)
         covered = set(map(id, self._covered_schedulers))
         # Weak references, because a scheduler that only awaits garbage collection has no effect.
         self._schedulers = weakref.WeakSet(one for one in _schedulers if id(one) not in covered)
@@ -124,7 +124,7 @@ def _controls(scheduler: LRScheduler, optimizer: Optimizer) -> bool:
     return any(id(group) in groups for group in getattr(target, "param_groups", ()))
 
 
-def _schedulers_within(protected: Iterable[Any]) -> list[LRScheduler]:
+def schedulers_within(protected: Iterable[Any]) -> list[LRScheduler]:
     """Return the schedulers that are registered directly or held by a registered stateful object."""
     seen: dict[int, Any] = {}
     pending = list(protected)

@@ -1,0 +1,132 @@
+"""Compare a model-aware script's setup with the one that a checkpoint continues, and apply the changes if asked to.
+
+A checkpoint stores the registered values as the setup left them. That tells a changed setting from trained state.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, IterableDataset, Sampler
+
+from keepstep.errors import UsageError
+from keepstep.model_aware.checkpointing.hyperparameters import DERIVED_KEYS, Hyperparameters
+from keepstep.model_aware.checkpointing.value_merge import ValueChange, holds_data, is_equal, merge, summarize
+from keepstep.model_aware.state import stateful
+from keepstep.model_aware.state.diverged import Diverged
+from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.process import input_recorder
+from keepstep.worker.process.setup_inputs import SetupInputs
+from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.generators import is_generator
+
+_WITHOUT_SETTINGS = (Tensor, nn.Module, Optimizer, Diverged)
+# Parts of a data position only make sense together.
+_POSITIONS = (DataLoader, IterableDataset, Sampler)
+
+
+class ScriptSettings:
+    """The settings of this process's setup. Create it when the loop starts, before any state is loaded.
+
+    Attributes:
+        encoded: The setup that is in effect, for checkpoints. It stays the old one while changes are ignored.
+        applied: The changes that `resume` has made.
+        ignored: Those that the checkpoint overrides.
+    """
+
+    def __init__(self, protected: Protected, *, resumes: bool) -> None:
+        registered = {
+            name: value
+            for name, value in (protected.others | protected.per_rank).items()
+            if not isinstance(value, _WITHOUT_SETTINGS) and not is_generator(value)
+        }
+        self._per_rank = set(protected.per_rank)
+        self._hyperparameters = Hyperparameters(protected, registered)
+        self._objects = {
+            name: value for name, value in registered.items() if not isinstance(value, LRScheduler)
+        }
+        self._values = {name: stateful.snapshot(value) for name, value in self._objects.items() if resumes}
+        self._setup: dict[str, Any] = {
+            "inputs": input_recorder.finish().encode(),
+            "hyperparameters": self._hyperparameters.states(),
+            "schedulers": self._hyperparameters.kinds,
+            "values": {name: summarize(stateful.view(value)) for name, value in self._objects.items()},
+        }
+        self.encoded = serialization.to_bytes(self._setup)
+        self.applied: list[str] = []
+        self.ignored: list[str] = []
+
+    def resume(self, encoded: bytes, *, apply: bool, resized: bool = False) -> None:
+        """Compare with a checkpoint's setup. Call it once, after the checkpoint is loaded.
+
+        Args:
+            encoded: The stored setup. Checkpoints of release 0.2.0 have none.
+            apply: Whether the new settings take effect.
+            resized: Whether the world size has changed, so that per-rank values are expected to differ.
+
+        Raises:
+            UsageError: If a change is to be applied but cannot be.
+        """
+        new = self._setup
+        if encoded:
+            old = serialization.from_bytes(encoded)
+        else:
+            old = new | {"hyperparameters": self._hyperparameters.infer_setup(new["hyperparameters"])}
+        for section in ("values", "hyperparameters"):
+            old[section] = {name: old[section].get(name, value) for name, value in new[section].items()}
+        if resized:
+            old["values"] |= {name: new["values"][name] for name in self._per_rank & new["values"].keys()}
+        saved_inputs = SetupInputs.decode(old["inputs"])
+        inputs = input_recorder.finish(saved_inputs)
+        if apply:
+            self.applied += saved_inputs.changes(inputs)
+        else:
+            self.ignored += [
+                f"{text}, which affects only what is not registered" for text in saved_inputs.changes(inputs)
+            ]
+        self._merge_hyperparameters(old, apply=apply)
+        for name, value in self._objects.items():
+            if not is_equal(old["values"][name], new["values"][name]):
+                self._merge_values(
+                    name, old["values"][name], apply=apply and not isinstance(value, _POSITIONS)
+                )
+        self._values.clear()
+        in_effect = saved_inputs.after_resume(inputs, applied=apply)
+        self.encoded = serialization.to_bytes((new if apply else old) | {"inputs": in_effect.encode()})
+
+    def _merge_hyperparameters(self, old: dict[str, Any], *, apply: bool) -> None:
+        states = old["hyperparameters"], self._setup["hyperparameters"]
+        replaced = [
+            f"{name} is {old['schedulers'][name]} in the checkpoint, but {kind} in the script"
+            for name, kind in self._hyperparameters.kinds.items()
+            if old["schedulers"].get(name, kind) != kind
+        ]
+        differences = self._hyperparameters.differences(*states)
+        if not apply:
+            self.ignored += replaced + [change.describe() for change in differences]
+        elif replaced:
+            raise UsageError(replaced[0])
+        elif differences:
+            self.applied += self._hyperparameters.apply(*states)
+
+    def _merge_values(self, name: str, old: Any, *, apply: bool) -> None:
+        def resolve(change: ValueChange) -> Any:
+            new, saved = summarize(change.new), summarize(change.saved)
+            if is_equal(new, change.old) or is_equal(new, saved) or DERIVED_KEYS.intersection(change.path):
+                return change.saved
+            text = dataclasses.replace(change, new=new).describe()
+            # Refusing this would stop every resume of a script that registers the time of its last log line.
+            if not is_equal(saved, change.old) or holds_data(change.saved):
+                self.ignored.append(f"{text} in the setup, but it is training state")
+                return change.saved
+            (self.applied if apply else self.ignored).append(text)
+            return change.new
+
+        count, target = len(self.applied), self._objects[name]
+        merged = merge(ValueChange((name,), old, self._values[name], stateful.snapshot(target)), resolve)
+        if len(self.applied) > count:
+            stateful.restore(target, merged)
