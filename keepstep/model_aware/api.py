@@ -36,7 +36,7 @@ from keepstep.model_aware.unregistered.watch import watch_unregistered
 from keepstep.model_aware.validation.update_inputs import track_schedulers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import devices, mode, output, priority
+from keepstep.worker.process import devices, input_recorder, mode, output, priority
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, unavailable
@@ -488,6 +488,7 @@ class Run:
                 "run.steps() was called twice. A run has one loop: put all training phases in it."
             )
         self._looped = True
+        input_recorder.stop()
         worker = self._worker
         if worker is None:
             return iter(passthrough.PlainLoop(loader, epochs, until))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.types import Lineage
+from keepstep.model_aware.checkpointing.changed_settings import ScriptSettings
 from keepstep.model_aware.checkpointing.optimizer_state import state_name, state_tensors
 from keepstep.model_aware.checkpointing.saved_state import (
     RECORD_BLOB,
@@ -22,10 +24,12 @@ from keepstep.model_aware.checkpointing.saved_state import (
 )
 from keepstep.model_aware.checkpointing.state_layout import StateLayout, TensorLayout
 from keepstep.model_aware.collectives import ddp
+from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
+from keepstep.wire.messages import WHOLE
 from keepstep.worker.mirror.distribution import distribution_of
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import local_part, storage_key
@@ -53,6 +57,9 @@ class StateCapture:
         self._protected = session.protected
         self._recorder = recorder
         self._first_paths = self._module_paths()
+        self._is_replacement = session.warming_up
+        resumes = not session.warming_up and session.checkpoints.to_load is not None
+        self.settings = ScriptSettings(session.protected, resumes=resumes)
 
     def _module_paths(self) -> dict[str, list[KeyPath]]:
         protected = self._protected
@@ -118,6 +125,7 @@ class StateCapture:
             registered=state.registered,
             state_tensors=state.state_tensors,
             buckets=state.buckets,
+            setup=self.settings.encoded,
         )
 
     def pieces(
@@ -140,10 +148,26 @@ class StateCapture:
         )
         return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
 
+    def stored_layout(self, rank: int) -> StateLayout | None:
+        """Fetch the layout that the first worker of `rank` has described."""
+        data = self._session.link.fetch("journal", rank, lineage=WHOLE).data
+        state_layout = data and ReplayLog.from_bytes(data).state_layout
+        return StateLayout.from_bytes(state_layout) if state_layout else None
+
+    def _setup_of(self, rank: int) -> bytes:
+        """A replacement's own setup does not count: it may have read edited files, or been built as another rank."""
+        is_own = rank == self._session.rank
+        if (self._is_replacement or not is_own) and (state_layout := self.stored_layout(rank)) is not None:
+            if not is_own:
+                return state_layout.setup
+            self.settings.encoded, self._is_replacement = state_layout.setup, False
+        return self.settings.encoded
+
     def part(
         self, rank: int, lineage: Lineage, state: SavedRankState, pieces: list[Piece], record: bytes | None
     ) -> CheckpointPart:
         """Assemble the part of `rank`."""
+        state = dataclasses.replace(state, setup=self._setup_of(rank))
         return CheckpointPart(
             rank=rank,
             world_size=self._session.world_size,

@@ -18,6 +18,7 @@ from keepstep.model_aware.checkpointing.capture import StateCapture
 from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resizing import ResizedPart
 from keepstep.model_aware.checkpointing.resume import load_part
+from keepstep.model_aware.checkpointing.saved_state import VALUES_BLOB, SavedRankState
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.recovery.state_sync import SetPosition
@@ -69,6 +70,7 @@ class Checkpointer:
         if session.warming_up or (path := control.to_load) is None:
             return False
         assert session.rank is not None
+        settings = self._capture.settings
         try:
             reader = PartReader(path, session.rank, world_size=None, mode=MODEL_AWARE)
             saved_ranks = reader.manifest.world_size
@@ -78,6 +80,8 @@ class Checkpointer:
                     ResizedPart(reader, session, self._cursor) if saved_ranks != session.world_size else None
                 )
                 load_part(resized or reader, session.protected, self._recorder, self._replicas, set_position)
+                setup = SavedRankState.from_bytes((resized or reader).blob(VALUES_BLOB)).setup
+                settings.resume(setup, apply=control.applies_changes, resized=resized is not None)
             except UsageError as error:
                 misfit = "does not fit this script"
                 if saved_ranks != session.world_size:
@@ -86,7 +90,7 @@ class Checkpointer:
                 control.reject(reason, damaged=False)
         except (CheckpointError, WireError) as error:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
-        control.loaded(reader.step, reader.lineage)
+        control.loaded(reader.step, reader.lineage, applied=settings.applied, ignored=settings.ignored)
         if resized is not None:
             self._first_step += reader.step
             for warning in resized.warnings:

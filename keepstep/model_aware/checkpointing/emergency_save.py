@@ -19,13 +19,11 @@ from keepstep.model_aware.checkpointing.optimizer_state import state_name
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState
 from keepstep.model_aware.checkpointing.state_layout import StateLayout
 from keepstep.model_aware.collectives import ddp
-from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.mirroring.values import ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
-from keepstep.wire.messages import WHOLE
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
 from keepstep.worker.session.fetch import fetch_record
@@ -136,10 +134,9 @@ class ModelAwareEmergencySaver:
         return self._from_mirror(rank, lineage, state_layout, record, self._mirror.values)
 
     def _state_layout_of(self, rank: int) -> StateLayout:
-        data = self._session.link.fetch("journal", rank, lineage=WHOLE).data
-        if data is None or not (state_layout := ReplayLog.from_bytes(data).state_layout):
+        if (state_layout := self._capture.stored_layout(rank)) is None:
             raise CheckpointError("no node has the layout of its state")
-        return StateLayout.from_bytes(state_layout)
+        return state_layout
 
     def _from_mirror(
         self,

@@ -30,6 +30,7 @@ class SavedRankState:
         omitted: Tensors that the part lacks on purpose, because the record or another rank provides them.
         replica: Set if a replica wrote the part: its data for `ReplicaChecker.after_copy`.
         inexact: Why a resumed run may differ from an uninterrupted one.
+        setup: `ScriptSettings.encoded`.
     """
 
     values: dict[str, Any]
@@ -43,6 +44,7 @@ class SavedRankState:
     omitted: list[str] = field(default_factory=list)
     replica: dict[str, Any] | None = None
     inexact: list[str] = field(default_factory=list)
+    setup: bytes = b""
 
     def to_bytes(self) -> bytes:
         """Raises UnpackableError."""

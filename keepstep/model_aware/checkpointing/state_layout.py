@@ -48,6 +48,7 @@ class StateLayout:
     registered: list[str]
     state_tensors: list[StateTensor]
     buckets: dict[str, list[list[int]]]
+    setup: bytes = b""
 
     def to_bytes(self) -> bytes:
         return serialization.to_bytes(dataclasses.asdict(self))
