@@ -95,7 +95,7 @@ def test_next_step_after_a_resume_is_identical(tmp_path, optimizer):
     assert first.save() == ""
     expected = first.train()
     assert second.checkpointer.resume()
-    second.control.loaded.assert_called_once_with(STEP, LINEAGE)
+    second.control.loaded.assert_called_once_with(STEP, LINEAGE, applied=[], ignored=[])
     assert second.train() == expected
 
 
