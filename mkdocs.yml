@@ -62,6 +62,7 @@ nav:
       - guides/inspection.md
       - guides/dashboard.md
       - guides/migration.md
+      - guides/elastic.md
       - guides/health-policy.md
       - guides/network.md
       - guides/backfill.md

@@ -4,6 +4,7 @@ Without a last step it trains until it has been resumed on four ranks, and then 
 """
 
 import itertools
+import os
 import sys
 import time
 from pathlib import Path
@@ -17,7 +18,6 @@ SAVE_EVERY = 5
 
 def build():
     torch.manual_seed(0)
-    # With one parameter, the order of a sum does not depend on when DDP rebuilds its buckets.
     model = DistributedDataParallel(torch.nn.Linear(8, 8, bias=False))
     return model, torch.optim.Adam(model.parameters(), lr=0.01)
 
@@ -61,6 +61,9 @@ def main(folder, last_step):
             save(folder, model, optimizer, steps)
         if ends:
             break
+    if last_step:
+        dist.barrier()
+        os._exit(0)  # under torchrun, gloo's threads can block a normal exit
     dist.destroy_process_group()
 
 

@@ -85,7 +85,7 @@ MUTANTS = {
     "save together": Mutant(SAVE_AND_STOP, STUCK, {"control": WithoutAgreement}),
     "hold": Mutant(replace(STOP, fault_steps=2), "the stop loses step 2", {"control": WithoutHold}),
     "hold to grow": Mutant(replace(GROW, fault_steps=2), "the resize loses step 2", {"control": WithoutHold}),
-    "release": Mutant(replace(GROW, leave=1), STUCK, {"control": WithoutRelease}),
+    "continue training": Mutant(replace(GROW, leave=1), STUCK, {"control": WithoutRelease}),
     "signal again": Mutant(MIGRATED, STUCK, {"control": WithoutSecondSignal}),
 }
 SUITE = Suite(SaveModel, QUICK, FULL, MUTANTS)

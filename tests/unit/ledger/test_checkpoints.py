@@ -9,7 +9,15 @@ import torch
 
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import write_part
-from keepstep.ledger.checkpoints import discard, discard_incomplete, hold, list_checkpoints, other_runs, prune
+from keepstep.ledger.checkpoints import (
+    abandon,
+    discard,
+    discard_incomplete,
+    hold,
+    list_checkpoints,
+    other_runs,
+    prune,
+)
 from tests.support.checkpoints import commit, flip_bit, load, part_of, save
 
 
@@ -47,6 +55,21 @@ def test_truncated_file_is_not_committed(tmp_path):
     os.truncate(next(tmp_path.glob("*/*.distcp")), 10)
     with pytest.raises(CheckpointError, match="has 10 bytes instead of"):
         commit(tmp_path / "step-5", 1)
+
+
+def test_prune_keeps_the_newest_abandoned_checkpoint(tmp_path):
+    for step in (100, 200):
+        save(tmp_path, step)
+    abandon(tmp_path)
+    abandon(tmp_path)
+    for step in (1, 2):
+        save(tmp_path, step)
+    prune(tmp_path, 1)
+    assert [(entry.step, entry.abandoned) for entry in list_checkpoints(tmp_path)] == [
+        (2, False),
+        (200, True),
+    ]
+    assert len(os.listdir(tmp_path)) == 2
 
 
 def test_prune_keeps_the_newest_usable_checkpoints(tmp_path):

@@ -80,11 +80,11 @@ def test_damaged_checkpoints_are_skipped_without_using_the_restart_budget():
     "problem", ["damaged", "changed", "world size", "transparent", "aware", "unreadable"]
 )
 def test_job_never_starts_from_step_0_beside_checkpoints(problem):
-    job = CheckpointingJob(**(TRANSPARENT if problem == "aware" else {}))
+    job = CheckpointingJob(**(TRANSPARENT if problem in ("aware", "world size") else {}))
     if problem == "unreadable":
         job.find(error="Permission denied")
     elif problem in ("world size", "transparent"):
-        job.find(stored(100, world_size=4) if problem == "world size" else stored(100, mode="transparent"))
+        job.find(stored(100, world_size=4 if problem == "world size" else 2, mode="transparent"))
     elif problem == "aware":
         job.find(stored(100)).send(ModeChosen(worker=0, mode="transparent"))
     else:
