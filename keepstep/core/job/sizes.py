@@ -53,7 +53,7 @@ def has_waited_for_nodes(state: JobState, size: int, now_s: float) -> bool:
             "(--timeouts resize=DURATION)",
             "warning",
         )
-    gives_up_s = state.waiting and state.waiting.until_s
+    gives_up_s = None if state.waiting is None else state.waiting.until_s
     return now_s >= resize.short_since_s + _wait_s(state) or (gives_up_s is not None and now_s >= gives_up_s)
 
 

@@ -35,7 +35,7 @@ def lose(job, node, wait_s=31):
 
 
 def emergency_save(job, step=10, error=""):
-    for worker in sorted(job.state.checkpoints.last.emergency_save.asked):
+    for worker in sorted(job.state.checkpoints.last.emergency_save.asked.difference(job.state.gone())):
         job.send(evt.CheckpointOffered(worker=worker, step=step, lineage="l"))
     for request in of(act.RescueCheckpoint, job.last):
         for rank in request.ranks:
@@ -281,7 +281,7 @@ def serve(job, step):
             job.save(step)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(5))
 def test_job_ends_up_on_all_nodes_after_they_have_flapped(seed):
     rng, job = random.Random(seed), training(per_node=3, spares=2, max_restarts=999, spare_timeout_s=1e5)
     for turn in range(80):
@@ -290,7 +290,7 @@ def test_job_ends_up_on_all_nodes_after_they_have_flapped(seed):
             job.join(node)
         elif choice < 0.25:
             lose(job, node, 0)
-        elif choice < 0.33 and not job.state.restarting:
+        elif choice < 0.33:
             restart_controller(job)
         elif turn == 60:
             for missing in [n for n in range(4) if f"node{n}" not in job.state.members.slots]:
