@@ -28,7 +28,7 @@ MACHINE_SPECIFIC = {
     "inferred_flags",
     "failover_state",
 }
-MACHINE_SPECIFIC |= {"checkpoints"}  # excluded by observe mode, and tested separately
+MACHINE_SPECIFIC |= {"checkpoints", "min_nodes"}  # excluded by observe mode, and tested separately
 MACHINE_SPECIFIC |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
 

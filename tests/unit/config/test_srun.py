@@ -57,6 +57,7 @@ def resolved(folder: Path, given: dict[str, str], variables: dict[str, str]) -> 
     [
         ({}, {}, (3, 4, 0)),
         ({"nnodes": "2"}, {}, (2, 4, 4)),
+        ({"nnodes": "2:4"}, {}, (4, 4, 0)),
         ({"nnodes": "2", "spares": "1"}, {"KEEPSTEP_NPROC_PER_NODE": "2"}, (2, 2, 1)),
         ({}, {"SLURM_GPUS_ON_NODE": ""}, (3, 1, 0)),
         ({}, {"CUDA_VISIBLE_DEVICES": "1,3"}, (3, 2, 0)),

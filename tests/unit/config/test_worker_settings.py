@@ -34,7 +34,9 @@ def received(folder, **given):
     config = AgentConfig(
         controller_url="ws://127.0.0.1:1/agent", token="t", node="n", slots=1, run_dir=folder
     )
-    service = WorkerService("127.0.0.1", *[MagicMock()] * 3, send=MagicMock(), on_hello=MagicMock())
+    node = MagicMock()
+    node.get().world_size = 1
+    service = WorkerService("127.0.0.1", node, node, node, send=MagicMock(), on_hello=MagicMock())
     service.spec = config.apply_overrides(decode(encode(_spec(options))))
     link = MagicMock()
     service.connected(link)
