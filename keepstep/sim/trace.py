@@ -19,6 +19,7 @@ from keepstep.inputs.tables import InputTable, is_missing, listed, read_table, w
 from keepstep.sim.rates import CAUSES
 from keepstep.sim.trace_columns import (
     NESTED_CAUSE,
+    SACCTMGR,
     Columns,
     describe_columns,
     header_score,
@@ -27,7 +28,7 @@ from keepstep.sim.trace_columns import (
 )
 from keepstep.sim.trace_options import KINDS, TraceOptions, TraceRecord
 from keepstep.sim.trace_ranks import read_ranks
-from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, repair_times_h
+from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, joined_outages, repair_times_h
 from keepstep.sim.trace_times import TimeReader
 
 SAMPLE = "llama3"
@@ -116,6 +117,10 @@ def read(path: Path, options: TraceOptions) -> Trace:
     records = failures_among(rows, columns, filters, notes)
     if not records:
         raise UsageError(f"{path} has no failures" + (" that match --where" if options.where else ""))
+    if columns.layout is SACCTMGR:
+        records = joined_outages(
+            records, TimeReader(records, columns, options, table.delimiter, []).times_h(), notes
+        )
     clock = TimeReader(records, columns, options, table.delimiter, notes)
     times_h, repairs_h = clock.times_h(), clock.repairs_h()
     if categories.has_events:

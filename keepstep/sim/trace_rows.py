@@ -114,7 +114,7 @@ def failures_among(
             f"Warning: {counted(others, 'job')} may have failed by an error of the script. "
             "To count only lost nodes, pass --where State=NODE_FAIL."
         )
-    return _joined_outages(records, notes) if columns.layout is SACCTMGR else records
+    return records
 
 
 def _reason_to_skip(row: TraceRecord, columns: Columns, chosen: Collection[str]) -> str | None:
@@ -136,11 +136,16 @@ def _reason_to_skip(row: TraceRecord, columns: Columns, chosen: Collection[str])
     return None
 
 
-def _joined_outages(records: list[TraceRecord], notes: list[str]) -> list[TraceRecord]:
+def joined_outages(
+    records: list[TraceRecord], times_h: Sequence[float], notes: list[str]
+) -> list[TraceRecord]:
     """Slurm starts another event whenever the state or the reason of an unavailable node changes."""
     outages: list[TraceRecord] = []
     by_end: dict[tuple[str, str, str], TraceRecord] = {}
-    for record in sorted(records, key=lambda record: record.time):
+    # An event without a duration precedes the one that starts with it.
+    for _, record in sorted(
+        zip(times_h, records, strict=True), key=lambda pair: (pair[0], pair[1].end != pair[1].time)
+    ):
         if (outage := by_end.pop((record.system, record.node, record.time), record)) is record:
             outages.append(record)
         outage.end = record.end

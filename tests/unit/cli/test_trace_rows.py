@@ -1,5 +1,6 @@
 """Repairs, planned work and completed jobs in a trace are not failures."""
 
+import itertools
 import json
 
 import pytest
@@ -66,6 +67,19 @@ def test_where_replaces_the_choice_of_states(trace_of):
 @pytest.mark.parametrize("layout", [str, aligned])
 def test_sacctmgr_gives_unplanned_outages(trace_of, layout):
     assert times(trace_of(layout(OUTAGES))) == [(0, 5), (48, None)]
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+@pytest.mark.parametrize(
+    "dates",
+    [
+        ("31.03.2025 23:00", "01.04.2025 01:00", "01.04.2025 04:00"),
+        ("3/13/2025 9:00", "3/13/2025 10:00", "3/13/2025 10:00", "3/13/2025 14:00"),
+    ],
+)
+def test_outages_are_joined_in_the_order_of_time(trace_of, dates, order):
+    rows = [f"a|n1|{start}|{end}|DOWN*|Not responding|slurm(1)" for start, end in itertools.pairwise(dates)]
+    assert times(trace_of("\n".join([OUTAGES.splitlines()[0], *order(rows)]))) == [(0, 5)]
 
 
 @pytest.mark.parametrize(
