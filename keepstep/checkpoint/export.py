@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,6 +31,23 @@ from keepstep.checkpoint.data_files import Range
 from keepstep.checkpoint.pieces import KeyPath
 
 Shape = tuple[int, ...]
+
+NOTES = "export"  # the key of `ExportNotes` in a part's `info`
+
+
+@dataclass
+class ExportNotes:
+    """The ways in which a rank's named tensors fall short of its models. Only an export reads them.
+
+    Attributes:
+        absent: Tensors that exist, but of which this part names no element.
+        behind: Parameters that a later `optimizer.step()` of the same iteration updates.
+        problem: Why the part lacks tensors whose names are unknown.
+    """
+
+    absent: list[KeyPath] = field(default_factory=list)
+    behind: list[KeyPath] = field(default_factory=list)
+    problem: str = ""
 
 
 class _Chunk(NamedTuple):
@@ -76,6 +94,14 @@ class Export:
     def paths(self) -> Collection[KeyPath]:
         return self._tensors.keys()
 
+    def incomplete(self) -> set[KeyPath]:
+        """Return the names under which some shards do not add up to a tensor."""
+        return {
+            path
+            for path, versions in self._tensors.items()
+            if not all(_covers(chunks, whole) for whole, chunks in versions.items())
+        }
+
     def named(self) -> Iterator[tuple[KeyPath, _Whole, dict[Shape, _Chunk]]]:
         """Yield each distinct complete tensor with its name, and its chunks by offset."""
         for path, versions in self._tensors.items():
@@ -83,8 +109,7 @@ class Export:
             for whole, chunks in sorted(versions.items(), key=lambda version: version[0]):
                 content = frozenset((offsets, chunk.digest) for offsets, chunk in chunks.items())
                 # PyTorch would leave a gap uninitialized, but reports a missing name.
-                covered = sum(math.prod(chunk.shape) for chunk in chunks.values()) == math.prod(whole.size)
-                if covered and content not in seen:
+                if _covers(chunks, whole) and content not in seen:
                     yield (path if whole == min(versions) else (f"rank_{whole.owner}", *path)), whole, chunks
                     seen.add(content)
 
@@ -109,3 +134,7 @@ class Export:
         metadata.planner_data = paths
         _MetadataWriter(path, sync_files=False).finish(metadata, [results])
         layout.sync(path / layout.DCP_METADATA)  # before 2.14, PyTorch syncs it without flushing its buffer
+
+
+def _covers(chunks: Mapping[Shape, _Chunk], whole: _Whole) -> bool:
+    return sum(math.prod(chunk.shape) for chunk in chunks.values()) == math.prod(whole.size)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from torch import Tensor, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
@@ -17,15 +17,31 @@ def module_paths(name: str, module: nn.Module) -> list[tuple[KeyPath, Tensor]]:
 
     Unlike `state_dict`, this runs no hook and therefore no collective.
     """
-    return [((name, key), tensor) for key, tensor in _entries(module, "")]
+    return [
+        ((name, prefix + key), tensor)
+        for prefix, part in module_prefixes(module)
+        for key, tensor in own_tensors(part).items()
+    ]
 
 
-def _entries(module: nn.Module, prefix: str) -> Iterator[tuple[str, Tensor]]:
-    for key, tensor in (module._parameters | module._buffers).items():
-        if tensor is not None and key not in module._non_persistent_buffers_set:
-            yield prefix + key, tensor
+def own_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return a module's parameters and persistent buffers, without those of its children."""
+    # Not by key: ZeRO-3's dictionary gathers a parameter that is looked up.
+    items = [*module._parameters.items(), *module._buffers.items()]
+    return {
+        key: tensor
+        for key, tensor in items
+        if tensor is not None and key not in module._non_persistent_buffers_set
+    }
+
+
+def module_prefixes(
+    module: nn.Module, renamed: Mapping[int, str] = {}, prefix: str = ""
+) -> Iterator[tuple[str, nn.Module]]:
+    """Yield a module and its descendants, each with the prefix of its tensors. `renamed` overrides their names, by id."""
+    yield prefix, module
     parallel = isinstance(module, DistributedDataParallel | DataParallel)
     for key, child in module._modules.items():
         if child is not None:
-            wrapped = key in _WRAPPED or (parallel and key == "module")
-            yield from _entries(child, prefix if wrapped else f"{prefix}{key}.")
+            name = "" if key in _WRAPPED or (parallel and key == "module") else renamed.get(id(child), key)
+            yield from module_prefixes(child, renamed, f"{prefix}{name}." if name else prefix)

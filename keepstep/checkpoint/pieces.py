@@ -50,6 +50,7 @@ def stage(
     *,
     paths: Mapping[str, Sequence[KeyPath]] = {},
     groups: Mapping[str, str] = {},
+    positions: Mapping[str, ShardPosition] = {},
     rank: int | None = None,
     copy: bool = True,
 ) -> list[Piece]:
@@ -59,6 +60,7 @@ def stage(
         paths: See `Piece`. A tensor without a path is stored, but hidden from plain PyTorch.
         groups: See `Piece`. Only files with equal content are shared between ranks, so keep replicated
             tensors apart from others.
+        positions: Those of the shards that are not DTensors.
         rank: The rank whose shards these are. Default: this one.
         copy: Copy to host memory now. Otherwise the tensors must not change until they are written.
 
@@ -81,7 +83,7 @@ def stage(
                 on_host(local, copy=True) if copy else local,
                 tuple(map(tuple, paths.get(name, ()))),
                 groups.get(name, ""),
-                locate(tensor, local.shape, rank),
+                positions.get(name) or locate(tensor, local.shape, rank),
             )
         )
     return pieces

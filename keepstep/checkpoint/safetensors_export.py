@@ -20,7 +20,7 @@ from urllib.parse import quote
 import torch
 
 from keepstep.checkpoint import data_files, layout
-from keepstep.checkpoint.export import Export, Shape
+from keepstep.checkpoint.export import NOTES, Export, Shape
 from keepstep.checkpoint.manifest import CheckpointError, read_manifest, read_verified
 from keepstep.checkpoint.pieces import KeyPath
 
@@ -32,6 +32,15 @@ _DTYPES = {
     "float8_e5m2": "F8_E5M2",
     **{f"float{bits}": f"F{bits}" for bits in (16, 32, 64)},
     **{f"{kind}{bits}": f"{kind[0].upper()}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
+}
+
+# By the key under which a file's metadata lists all such tensors.
+_WARNINGS = {
+    "left_out": "are left out, because a shard is missing or has an unknown layout",
+    "empty": "are empty, as are parameters that a library keeps in flat shards",
+    "differing": "differ between ranks, and may be shards or other pipeline stages: the rank_N files have the other values",
+    "unnamed": "are parameters of an optimizer that were found in no model, and may be flat shards",
+    "behind": "may be one update behind: the checkpoint precedes their optimizer.step() of that iteration",
 }
 
 
@@ -61,12 +70,10 @@ class SafetensorsExport:
         self._copies: defaultdict[str, list[_ShardCopy]] = defaultdict(list)
         self._headers: defaultdict[str, dict[str, object]] = defaultdict(dict)
         self.sizes: defaultdict[str, int] = defaultdict(int)
-        index = Export()
-        for rank in range(self._manifest.world_size):
-            part = json.loads(read_verified(path, layout.index_file(rank), self._manifest.files))
-            index.add(rank, part["tensors"].values())
-        missing = {key for key in index.paths if with_optimizers or not _is_optimizer_state(key)}
-        wanted, differing, empty = set(missing), set(), set()
+        self.warnings: list[str] = []
+        index, absent, behind = self._read_parts()
+        wanted = {key for key in (*index.paths, *absent) if with_optimizers or not _is_optimizer_state(key)}
+        differing, empty = set(), set()
         # Wider elements come first, so that every tensor is aligned.
         for key, whole, chunks in sorted(index.named(), key=lambda entry: -_element_bytes(entry[1].dtype)):
             prefix = () if key in index.paths else key[:1]
@@ -74,8 +81,6 @@ class SafetensorsExport:
                 continue
             if prefix:
                 differing.add(key)
-            else:
-                missing.discard(key)
             if not math.prod(whole.size):
                 empty.add(key)
             output = quote(".".join((*prefix, key[0])), safe="") + ".safetensors"
@@ -83,21 +88,39 @@ class SafetensorsExport:
             for offsets, chunk in chunks.items():
                 self._copies[chunk.file].append(_ShardCopy(chunk.item, output, start, whole.size, offsets))
         if not any(self.sizes.values()):
-            raise CheckpointError(
-                f"{path} has no whole tensors: resume the job, and let the script save its model"
-            )
-        self.warnings = [
-            f"{len(keys):,} of the tensors, such as {'.'.join(min(keys))}, {problem}"
-            for keys, problem in (
-                (missing, "are left out, because their shards do not add up"),
-                (empty, "are empty, as are parameters that a library keeps in flat shards"),
-                (
-                    differing,
-                    "differ between ranks, and may be shards: the rank_N files have the other values",
-                ),
-            )
-            if keys
-        ]
+            advice = "export an earlier checkpoint, or resume the job and let the script save its model"
+            raise CheckpointError("; ".join([*self.warnings, f"{path} has no whole tensors: {advice}"]))
+        found = {
+            "left_out": wanted & (index.incomplete() | absent.difference(index.paths)),
+            "empty": empty,
+            "differing": differing,
+            "unnamed": {key for key in wanted if len(key) == 3 and key[1] == "params"},
+            "behind": behind,
+        }
+        self._metadata = {"format": "pt", "step": str(self._manifest.step)}
+        for kind, keys in found.items():
+            if names := sorted(map(".".join, keys)):
+                self._metadata[kind] = json.dumps(names)
+                self.warnings.append(f"{len(names):,} of the tensors, such as {names[0]}, {_WARNINGS[kind]}")
+
+    def _read_parts(self) -> tuple[Export, set[KeyPath], set[KeyPath]]:
+        """Return the ranks' tensors, and the `absent` and `behind` of their `ExportNotes`. Warns of their problems."""
+        index, absent, behind = Export(), set[KeyPath](), set[KeyPath]()
+        problems: defaultdict[str, list[int]] = defaultdict(list)
+        for rank in range(self._manifest.world_size):
+            part = json.loads(read_verified(self._path, layout.index_file(rank), self._manifest.files))
+            index.add(rank, part["tensors"].values())
+            notes = part["info"].get(NOTES, {})
+            absent.update(map(tuple, notes.get("absent", ())))
+            behind.update(map(tuple, notes.get("behind", ())))
+            if notes.get("problem"):
+                problems[notes["problem"]].append(rank)
+            elif not notes and not any(entry["paths"] for entry in part["tensors"].values()):
+                problems["they were saved without names"].append(rank)
+        for problem, (rank, *others) in problems.items():
+            more = f" and {len(others):,} more" if others else ""
+            self.warnings.append(f"tensors of rank {rank}{more} are missing: {problem}")
+        return index, absent, behind
 
     def _reserve(self, output: str, name: str, dtype: str, size: Shape) -> int:
         if dtype not in _DTYPES:
@@ -113,8 +136,7 @@ class SafetensorsExport:
         """Write the files durably into an empty folder. `advance` gets the tensor bytes. Raises OSError."""
         header_bytes = {}
         for output, tensors in self._headers.items():
-            metadata = {"format": "pt", "step": str(self._manifest.step)}
-            header = json.dumps({"__metadata__": metadata, **tensors}).encode()
+            header = json.dumps({"__metadata__": self._metadata, **tensors}).encode()
             header += b" " * (-len(header) % 8)
             header_bytes[output] = (folder / output).write_bytes(struct.pack("<Q", len(header)) + header)
         for name, copies in self._copies.items():

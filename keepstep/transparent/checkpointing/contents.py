@@ -6,6 +6,7 @@ storage is cut into the named tensors that it holds and the bytes between them, 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,7 +16,8 @@ from torch.distributed.tensor import DTensor
 from torch.nn import Parameter
 
 from keepstep.checkpoint.manifest import DamagedError
-from keepstep.transparent.checkpointing.models import Path
+from keepstep.checkpoint.pieces import ShardPosition
+from keepstep.transparent.checkpointing.models import NamedTensor, Path
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.layout import StorageLayout, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
@@ -30,27 +32,39 @@ class PartContents:
 
     Attributes:
         cuts: For each piece, the names of the stored tensors whose bytes make it up, and their sizes.
+        absent: The named tensors that are not plain memory, and so are stored without their names.
     """
 
     tensors: dict[str, Tensor] = field(default_factory=dict)
     paths: dict[str, list[Path]] = field(default_factory=dict)
     groups: dict[str, str] = field(default_factory=dict)
     cuts: dict[str, list[tuple[str, int]]] = field(default_factory=dict)
+    positions: dict[str, ShardPosition] = field(default_factory=dict)
+    absent: list[Path] = field(default_factory=list)
 
-    def add(self, name: str, tensor: Tensor, group: str, paths: Sequence[Path] = ()) -> None:
+    def add(self, name: str, tensor: Tensor, group: str) -> None:
         self.tensors[name], self.groups[name] = tensor, group
-        if paths:
-            self.paths[name] = list(paths)
+
+    def add_named(self, named: NamedTensor, tensor: Tensor, group: str) -> str:
+        """Store `tensor` as the value of `named`, and return its name. That is unique, because a restore relies on it."""
+        name = "/".join(named.paths[0])
+        while name in self.tensors:
+            name += "+"
+        self.add(name, tensor, group)
+        self.paths[name] = named.paths
+        if named.position:
+            self.positions[name] = named.position
+        return name
 
 
-@dataclass(slots=True)
-class _Named:
-    """A tensor and all its paths. It has several if weights are tied."""
-
-    tensor: Tensor
-    paths: list[Path]
+class _Named(NamedTensor):
+    """Locates a named tensor in its storage."""
 
     @property
+    def is_parameter(self) -> bool:
+        return isinstance(self.tensor, Parameter) or self.position is not None
+
+    @functools.cached_property
     def local(self) -> Tensor:
         return local_of(self.tensor).detach()
 
@@ -69,25 +83,27 @@ class _Named:
 
 
 def split(
-    pieces: Mapping[str, Tensor], layout: StorageLayout | None, named: Iterable[tuple[Path, Tensor]]
+    pieces: Mapping[str, Tensor], layout: StorageLayout | None, named: Iterable[NamedTensor]
 ) -> PartContents:
     """Return the tensors to store for the pieces of an offering. They share its memory."""
     owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
     distinct: dict[int, _Named] = {}
-    for path, tensor in dict(named).items():  # the members of a family of optimizers may share a path
-        distinct.setdefault(id(tensor), _Named(tensor, [])).paths.append(path)
+    for entry in named:
+        distinct.setdefault(id(entry.tensor), _Named(entry.tensor, [], entry.position)).paths += entry.paths
     inside: dict[str, list[_Named]] = {}
     contents = PartContents()
     for one in distinct.values():
         if not has_storage(one.local) or (one.local.nbytes and not one.local.untyped_storage().nbytes()):
+            contents.absent += one.paths
             continue
         owner = owners.get(id(one.local.untyped_storage()), "")
         if owner in pieces and _is_whole_storage(pieces[owner]):
             inside.setdefault(owner, []).append(one)
+        elif type(one.local) is not Tensor:
+            contents.absent += one.paths
         else:  # it is in the snapshot. Buffers often differ between replicas, so they get their own file.
-            group = "frozen" if isinstance(one.tensor, Parameter) else "buffers"
-            contents.add("/".join(one.paths[0]), one.tensor.detach(), group, one.paths)
+            contents.add_named(one, one.tensor.detach(), "frozen" if one.is_parameter else "buffers")
     for name, piece in pieces.items():
         _cut(contents, name, piece, inside.get(name, []))
     return contents
@@ -100,7 +116,7 @@ def _is_whole_storage(piece: Tensor) -> bool:
 def _cut(contents: PartContents, name: str, piece: Tensor, inside: list[_Named]) -> None:
     group = "gradients" if name.startswith(GRADIENT) else "trained"
     if name.startswith(HELD):
-        group = "frozen" if any(isinstance(one.tensor, Parameter) for one in inside) else name
+        group = "frozen" if any(one.is_parameter for one in inside) else name
     cuts, at = contents.cuts.setdefault(name, []), 0
 
     def add_bytes_until(end: int) -> None:
@@ -109,8 +125,7 @@ def _cut(contents: PartContents, name: str, piece: Tensor, inside: list[_Named])
             cuts.append((f"{name}@{at}", end - at))
 
     for one in sorted(inside, key=lambda one: one.start):
-        key = "/".join(one.paths[0])
-        contents.add(key, one.within(piece), group, one.paths)
+        key = contents.add_named(one, one.within(piece), group)
         if one.start >= at and one.local.nbytes and one.local.is_contiguous():
             add_bytes_until(one.start)
             cuts.append((key, one.local.nbytes))

@@ -1,10 +1,12 @@
 """`keepstep checkpoint` lists, verifies and exports checkpoints without a job."""
 
+import dataclasses
 import json
 import tracemalloc
 
 import pytest
 import torch
+from safetensors import safe_open
 from safetensors.torch import load_file
 
 from keepstep.checkpoint import writer
@@ -81,6 +83,17 @@ def test_export_names_the_tensors_that_are_not_whole(tmp_path, capsys):
         and "model.mean, differ" in errors
     )
     assert load_file(tmp_path / "out/rank_1.model.safetensors")["mean"].equal(-WEIGHT)
+
+
+def test_export_names_a_stage_that_is_missing_or_incomplete(tmp_path, capsys):
+    half = dataclasses.replace(shard(0, 0), position=ShardPosition((3, 5, 7), (0, 0, 0), 1))
+    first = [whole(WEIGHT, "model", "weight"), whole(WEIGHT, "optimizer", "params", "0")]
+    path = save(tmp_path, 1, [first, [half], [Piece("mirror", WEIGHT)]])
+    assert checkpoint("export", path, tmp_path / "out") == 0
+    assert "tensors of rank 2 are missing" in capsys.readouterr().err
+    metadata = safe_open(tmp_path / "out/model.safetensors", "pt").metadata()
+    assert json.loads(metadata["left_out"]) == ["model.tied", "model.weight"]
+    assert json.loads(metadata["unnamed"]) == ["optimizer.params.0"]
 
 
 def test_export_holds_few_data_files_at_once(tmp_path, monkeypatch):

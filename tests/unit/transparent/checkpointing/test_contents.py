@@ -36,7 +36,7 @@ def test_storages_round_trip_and_weights_have_their_names(monkeypatch) -> None:
     trainer.step(models)
     layout = StorageLayout(OptimizerValues({0: trainer.optimizer}))
     pieces = {region.name: region.data.clone() for region in layout.regions}
-    found = split(pieces, layout, models.paths({"0.0": trainer.optimizer}))
+    found = split(pieces, layout, models.names({"0.0": trainer.optimizer})[0])
 
     exported = {path: found.tensors[name] for name, paths in found.paths.items() for path in paths}
     weights = {path[1]: tensor for path, tensor in exported.items() if path[0] == "model"}
