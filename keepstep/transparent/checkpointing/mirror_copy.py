@@ -14,11 +14,12 @@ from typing import Any, cast
 import torch
 from torch.optim import Optimizer
 
+from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.manifest import CheckpointError, DamagedError
-from keepstep.checkpoint.pieces import Piece, locate
+from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.types import Lineage
-from keepstep.transparent.checkpointing.models import Models, optimizer_paths
+from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
@@ -38,8 +39,8 @@ def copy_mirror(
     optimizers: Mapping[str, Optimizer],
     shared: Sequence[str],
     served: Mapping[str, torch.Tensor],
-) -> tuple[list[Piece], dict[str, Any]]:
-    """Return the pieces and the contents of `rank` at this worker's step. Raises CheckpointError.
+) -> tuple[list[Piece], dict[str, Any], ExportNotes]:
+    """Return the pieces, the contents and the notes of `rank` at this worker's step. Raises CheckpointError.
 
     The `shared` tensors, which its mirror leaves out, come from this worker's `served` ones.
     """
@@ -56,10 +57,14 @@ def copy_mirror(
                 failure = str(error)
                 continue
             try:
-                pieces += _weights(reader, lineage, rank, models, optimizers)
-            except RebuildError as error:
+                weights, notes = _weights(reader, lineage, rank, models, optimizers)
+            except Exception as error:  # a resume needs only the entries
                 session.log(f"warning: plain PyTorch will not find the shard of rank {rank}: {error}")
-            return pieces, {MIRROR: described}
+                weights, notes = (
+                    [],
+                    ExportNotes(problem=f"it was saved as a mirror, which only a resume can use ({error})"),
+                )
+            return pieces + weights, {MIRROR: described}, notes
     raise CheckpointError(f"rank {rank} has no replica, and {failure}")
 
 
@@ -75,24 +80,17 @@ def _entries(reader: MirrorReader, lineage: Lineage) -> tuple[list[Piece], dict[
 
 def _weights(
     reader: MirrorReader, lineage: Lineage, rank: int, models: Models, optimizers: Mapping[str, Optimizer]
-) -> list[Piece]:
+) -> tuple[list[Piece], ExportNotes]:
     """Return those of the rank's parameters and their state that this worker can name."""
     copy, rebuilt = rebuild_copy(reader, lineage, Shard(optimizers), CODEC)
     if rebuilt.inexact:
         raise RebuildError(rebuilt.inexact)
-    weights, pieces = models.weights(), []
-    for owner, optimizer in copy.optimizers.items():
-        groups, is_whole = models.parameters_on(rank, optimizers[owner])
-        for like_group, group in zip(groups, optimizer.param_groups, strict=False):
-            for like, parameter in zip(like_group, group["params"], strict=False):
-                position, paths = locate(like, parameter.shape, rank), weights.get(id(like), (like, []))[1]
-                if not paths or not (position or (is_whole and like.shape == parameter.shape)):
-                    continue
-                pieces.append(Piece("/".join(paths[0]), parameter, tuple(paths), "trained", position))
-                for path, value in optimizer_paths(owner, paths[0], optimizer.state.get(parameter, {})):
-                    if value.shape == parameter.shape or not position:
-                        pieces.append(Piece("/".join(path), value, (path,), "trained", position))
-    return pieces
+    named, notes = models.names_in_copy(rank, optimizers, copy.optimizers)
+    pieces = [
+        Piece(f"replayed/{number}", entry.tensor.detach(), tuple(entry.paths), "trained", entry.position)
+        for number, entry in enumerate(named)
+    ]
+    return pieces, notes
 
 
 def stored_mirror(part: PartReader, described: Mapping[str, Any]) -> MirrorSource:

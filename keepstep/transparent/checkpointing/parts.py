@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from keepstep.checkpoint.export import NOTES, ExportNotes
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError
 from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.writer import CheckpointPart
@@ -33,6 +34,7 @@ class StagedRank:
     contents: Mapping[str, Any]
     identity: ScriptIdentity
     doubts: Sequence[str] = ()
+    notes: ExportNotes = field(default_factory=ExportNotes)
 
     def part(self, directory: Path) -> CheckpointPart:
         """Sign the snapshot with the key of the checkpoint `directory`. Raises CheckpointError or OSError."""
@@ -55,7 +57,12 @@ class StagedRank:
         )
         blobs[headers.HEADER] = headers.sign(header, key)
         script = self.identity
-        info = {"script": script.entry[:200], "python": script.python, "libraries": script.libraries}
+        info = {
+            "script": script.entry[:200],
+            "python": script.python,
+            "libraries": script.libraries,
+            NOTES: vars(self.notes),
+        }
         return CheckpointPart(
             self.rank, script.world_size, header.step, self.lineage, TRANSPARENT, self.pieces, blobs, info
         )

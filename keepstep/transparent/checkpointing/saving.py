@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
 from keepstep.checkpoint.writer import CheckpointPart, write_part
@@ -74,6 +75,7 @@ class SnapshotCheckpointer:
         """Call once the commit barrier is passed, or `record` is restored. It is None if the capture failed."""
         if self._control.enabled:
             self._record, self._inexact_reasons = record, []
+            self._models.committed()
             if record is not None and self._control.due:
                 missed = [*self._script.heap.scan_all(), *self._census.missed_by(record.state.step)]
                 self._inexact_reasons = (
@@ -106,14 +108,21 @@ class SnapshotCheckpointer:
             raise CheckpointError(NOT_CAPTURED)
         if problem := parts.missing_from(served_tensors, record):
             raise CheckpointError(problem)
-        found = contents.split(
-            served_tensors.pieces, tensors.layout, self._models.paths(tensors.mirrored_optimizers())
+        named, notes = self._models.names(tensors.mirrored_optimizers())
+        found = contents.split(served_tensors.pieces, tensors.layout, named)
+        notes.absent += found.absent
+        pieces = stage(
+            found.tensors,
+            paths=found.paths,
+            groups=found.groups,
+            positions=found.positions,
+            rank=rank,
+            copy=copy,
         )
-        pieces = stage(found.tensors, paths=found.paths, groups=found.groups, rank=rank, copy=copy)
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()  # the writer's thread reads on another stream
         return self._staged(
-            rank, record, pieces, {"cuts": found.cuts}, serialization.to_bytes(served_tensors.values)
+            rank, record, pieces, {"cuts": found.cuts}, notes, serialization.to_bytes(served_tensors.values)
         )
 
     def _staged(
@@ -122,6 +131,7 @@ class SnapshotCheckpointer:
         record: CommitRecord,
         pieces: list[Piece],
         described: dict[str, Any],
+        notes: ExportNotes,
         values: bytes = b"",
     ) -> StagedRank:
         if stop_signal.script_was_signaled():
@@ -135,6 +145,7 @@ class SnapshotCheckpointer:
             contents=described,
             identity=self.observer.identity(),
             doubts=self._inexact_reasons,
+            notes=notes,
         )
 
     # ---- the EmergencySaver of `CheckpointControl` ----------------------------------------------
@@ -170,10 +181,12 @@ class SnapshotCheckpointer:
                 left_to_peers(record.state.tensors),
                 served_tensors.pieces if served_tensors else {},
             )
-            pieces, described = copy_mirror(
+            pieces, described, notes = copy_mirror(
                 self._session, rank, self._models, tensors.mirrored_optimizers(), shared, served
             )
-            return write_part(directory / name, self._staged(rank, record, pieces, described).part(directory))
+            return write_part(
+                directory / name, self._staged(rank, record, pieces, described, notes).part(directory)
+            )
 
     def _fetch(self, rank: int) -> CommitRecord:
         session = self._session
