@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
 
 from tests.stacks.checks import SCRIPTS, check_exact_recoveries, check_resume, count_scratch_buffers
+from tests.stacks.exports import Exported, check_emergency_export, check_export
 from tests.transparent.harness import JobDescription, Kill
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
@@ -28,7 +30,18 @@ def gpt(variant: str, steps: int, width: int = 32) -> JobDescription:
 def test_gpt_recovers_exactly(tmp_path: Path, variant: str, width: int) -> None:
     """The wide models have buffers that are too large for a snapshot."""
     kills = Kill(18, ranks=(0,), at="reduced"), Kill(24, at="gathered")
-    check_exact_recoveries(tmp_path, gpt(variant, 28, width), *kills)
+    exported = Exported(12, commits=2 if variant == "experts" else 1)
+    check_exact_recoveries(tmp_path, gpt(variant, 28, width), *kills, exported=exported)
+
+
+def test_gated_units_are_exported_from_tensor_and_data_parallelism(tmp_path: Path) -> None:
+    check_export(tmp_path, dataclasses.replace(gpt("gated", 5), ranks=4), Exported(2))
+
+
+def test_export_names_what_a_lost_rank_held(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    exported = Exported(8, left_out="linear_|word_embeddings|output_layer")
+    check_emergency_export(tmp_path, gpt("tensor", 10), exported, lost=1)
+    assert "tensors of rank 1 are missing" in capsys.readouterr().err
 
 
 def test_gpt_resumes_from_a_checkpoint(tmp_path: Path) -> None:

@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.stacks.exports import Exported
 from tests.transparent.harness import (
     JobDescription,
     Kill,
     Outcome,
     Stop,
     assert_continues,
-    check,
+    assert_equivalent,
     run_baseline,
     run_protected,
 )
@@ -24,10 +25,17 @@ SCRIPTS = Path(__file__).with_name("scripts")
 MARKS = [pytest.mark.integration, pytest.mark.timeout(900)]  # the harness has its own deadlines
 
 
-def check_exact_recoveries(folder: Path, job: JobDescription, *kills: Kill) -> Outcome:
+def check_exact_recoveries(
+    folder: Path, job: JobDescription, *kills: Kill, exported: Exported | None = None
+) -> Outcome:
     """Assert that the job passes its drills, and that after these kills it is bit-exact and equals its baseline."""
     job = dataclasses.replace(job, options=(*job.options, *DRILLS))
-    outcome = check(folder, job, [Drills(step=6), *kills])
+    baseline = run_baseline(folder / "baseline", exported.recording(folder, job) if exported else job)
+    job = exported.saving(folder, job) if exported else job
+    outcome = run_protected(folder / "protected", job, [Drills(step=6), *kills])
+    assert_equivalent(baseline, outcome)
+    if exported:
+        exported.compare(folder)
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True] * len(kills), (
         outcome.describe()
     )

@@ -15,6 +15,7 @@ from tests.stacks.checks import (
     count_scratch_buffers,
     reported_step_bytes,
 )
+from tests.stacks.exports import Exported
 from tests.transparent.harness import (
     JobDescription,
     Kill,
@@ -26,6 +27,7 @@ from tests.transparent.test_launchers import KILLS, launched
 from tests.transparent.test_migration import command
 
 pytestmark = MARKS
+LATER_GROUPS = {1: "bias", 2: "bias", 3: "bias|3.weight"}  # a checkpoint follows the first group's update
 
 
 def zero(stage, steps, **options):
@@ -36,7 +38,13 @@ def zero(stage, steps, **options):
 
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_zero_with_several_groups_recovers_exactly(tmp_path, stage):
-    outcome = check_exact_recoveries(tmp_path, zero(stage, 24), Kill(15), Kill(ranks=(0,), at="saved"))
+    outcome = check_exact_recoveries(
+        tmp_path,
+        zero(stage, 24),
+        Kill(15),
+        Kill(ranks=(0,), at="saved"),
+        exported=Exported(12, LATER_GROUPS[stage]),
+    )
     assert outcome.announcements[-1].step == 24  # the groups share a step
 
 

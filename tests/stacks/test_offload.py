@@ -10,6 +10,7 @@ import torch
 
 from keepstep.transparent.tensors import findings
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
+from tests.stacks.exports import Exported
 from tests.transparent.harness import JobDescription, Kill
 
 pytestmark = MARKS
@@ -29,7 +30,10 @@ def offload(stage, groups):
 
 @pytest.mark.parametrize(("stage", "groups"), [(0, 2), (1, 1), (2, 2), (3, 2)])
 def test_offload_recovers_exactly(compiled, tmp_path, stage, groups):
-    check_exact_recoveries(tmp_path, offload(stage, groups), Kill(24, ranks=(0,)), Kill(35))
+    exported = Exported(12, "bias" if groups > 1 else "^$") if stage else None
+    check_exact_recoveries(
+        tmp_path, offload(stage, groups), Kill(24, ranks=(0,)), Kill(35), exported=exported
+    )
 
 
 def test_offload_resumes_from_a_checkpoint(compiled, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume, reported_step_bytes
+from tests.stacks.exports import Exported
 from tests.transparent.harness import JobDescription, Kill, run_protected
 
 pytestmark = MARKS
@@ -39,7 +40,10 @@ JOBS = {
 
 @pytest.mark.parametrize("name", JOBS)
 def test_optimizer_recovers_exactly(tmp_path, name):
-    check_exact_recoveries(tmp_path, JOBS[name], Kill(21, ranks=(0,), at="within"), Kill(26, at="reduced"))
+    exported = Exported(12) if name.startswith("fsdp1") else None
+    check_exact_recoveries(
+        tmp_path, JOBS[name], Kill(21, ranks=(0,), at="within"), Kill(26, at="reduced"), exported=exported
+    )
 
 
 @pytest.mark.parametrize("pattern", ["container", "shared_state"])

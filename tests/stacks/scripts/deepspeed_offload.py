@@ -7,6 +7,7 @@ import torch
 from deepspeed.ops.adam import DeepSpeedCPUAdam
 from torch import nn
 
+from tests.stacks.scripts import whole_state
 from tests.transparent.scripts.marks import mark
 
 STAGE, GROUPS, STEPS = map(int, sys.argv[1:])
@@ -35,12 +36,13 @@ optimizer = DeepSpeedCPUAdam(groups, lr=0.01, betas=(0.9, 0.9995))
 engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
 torch.manual_seed(rank)
 losses = []
-for _ in range(STEPS):
+for step in range(1, STEPS + 1):
     batch = torch.randn(4, WIDTH)
     loss = (engine(batch) - batch.flip(1)).square().mean()
     engine.backward(loss)
     mark("reduced")
     engine.step()
     losses.append(loss.item())
+    whole_state.record(step, whole_state.of_deepspeed, engine)
 with open(f"losses-{rank}.txt", "w") as file:
     file.write(f"{losses}\n")

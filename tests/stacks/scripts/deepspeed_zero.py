@@ -7,6 +7,7 @@ import deepspeed
 import torch
 from torch import nn
 
+from tests.stacks.scripts import whole_state
 from tests.transparent.scripts.marks import mark
 
 STAGE, STEPS = map(int, sys.argv[1:])
@@ -26,6 +27,8 @@ groups = [
 ]
 if IS_LARGE:
     groups = [{"params": list(model[layer].parameters())} for layer in (0, 3)]
+if "FROZEN" in os.environ:
+    groups[0]["params"].pop().requires_grad_(False)
 config = {
     "train_micro_batch_size_per_gpu": 4,
     "gradient_accumulation_steps": 2,
@@ -50,6 +53,8 @@ for step in range(1, 2 * STEPS + 1):
     mark("reduced")
     engine.step()
     losses.append(loss.item())
+    if step % 2 == 0:
+        whole_state.record(step // 2, whole_state.of_deepspeed, engine)
     if step == 2 * STEPS - 4:
         engine.save_checkpoint("saved")
         mark("saved")

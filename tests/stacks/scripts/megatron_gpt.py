@@ -24,6 +24,7 @@ from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.moe import moe_utils
 
+from tests.stacks.scripts import whole_state
 from tests.transparent.scripts.marks import mark
 
 VARIANT, STEPS = sys.argv[1], int(sys.argv[2])
@@ -33,6 +34,7 @@ SIZES = {
     "data": {},
     "overlap": {},
     "tensor": {"tensor_model_parallel_size": 2},
+    "gated": {"tensor_model_parallel_size": 2},
     "pipeline": {"pipeline_model_parallel_size": 2},
     "experts": {"expert_model_parallel_size": 2},
 }[VARIANT]
@@ -50,7 +52,8 @@ config = TransformerConfig(
     bf16=True,
     params_dtype=torch.bfloat16,
     pipeline_dtype=torch.bfloat16,
-    add_bias_linear=False,
+    add_bias_linear=VARIANT == "gated",
+    gated_linear_unit=VARIANT == "gated",
     num_moe_experts=4 if VARIANT == "experts" else None,
     moe_token_dispatcher_type="alltoall",
     moe_aux_loss_coeff=0.01,
@@ -97,7 +100,7 @@ def forward_step(data, model):
 
 
 data, results = batches(), []
-for _ in range(STEPS):
+for step in range(1, STEPS + 1):
     model.zero_grad_buffer()
     optimizer.zero_grad()
     losses = get_forward_backward_func()(
@@ -113,6 +116,7 @@ for _ in range(STEPS):
     _, norm, _ = optimizer.step()
     mark("gathered")
     results.append((losses, float(norm)))
+    whole_state.record(step, whole_state.of_megatron, [gpt], optimizer)
 shards = torch.cat([shard.detach() for group in optimizer.param_groups for shard in group["params"]])
 with open(f"results-{dist.get_rank()}.txt", "w") as file:
     file.write(f"{results}\n{hashlib.sha256(shards.cpu().numpy()).hexdigest()}\n")

@@ -7,10 +7,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.nn.parallel import DistributedDataParallel
 
+from tests.stacks.scripts import whole_state
 from tests.transparent.scripts.marks import mark
 
 PATTERN, STEPS, DEVICE = sys.argv[1], int(sys.argv[2]), (*sys.argv[3:], "cpu")[0]
@@ -108,13 +109,13 @@ def shared_state(model):
     return model, wrapper.step
 
 
-def fsdp1(model, use_orig_params=False):
+def fsdp1(model, **options):
     device = torch.empty(0, device=DEVICE).device
     model = FullyShardedDataParallel(
         model,
         device_id=device,
         auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
-        use_orig_params=use_orig_params,
+        **options,
     )
     optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 
@@ -122,12 +123,19 @@ def fsdp1(model, use_orig_params=False):
         model.clip_grad_norm_(0.1)
         optimizer.step()
         mark("within")
+        whole_state.record(len(losses), whole_state.of_fsdp1, model, optimizer)
 
     return model, step
 
 
 def fsdp1_original_parameters(model):
     return fsdp1(model, use_orig_params=True)
+
+
+def fsdp1_hybrid(model):
+    mesh = init_device_mesh(DEVICE, (2, ranks // 2))
+    groups = mesh.get_group(1), mesh.get_group(0)
+    return fsdp1(model, sharding_strategy=ShardingStrategy.HYBRID_SHARD, process_group=groups)
 
 
 def muon(model):

@@ -5,7 +5,9 @@ import sys
 
 import accelerate
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+
+from tests.stacks.scripts import whole_state
 
 SHARDING, STEPS = sys.argv[1], int(sys.argv[2])
 
@@ -23,6 +25,17 @@ else:
     fsdp = {"version": 1, "sync_module_states": False, "use_orig_params": SHARDING == "fsdp1"}
     options = {"fsdp": True, "fsdp_config": fsdp}
 
+
+class RecordWholeState(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if SHARDING.startswith("zero"):
+            whole_state.record(state.global_step, whole_state.of_deepspeed, trainer.model_wrapped)
+        else:
+            whole_state.record(
+                state.global_step, whole_state.of_fsdp1, trainer.model_wrapped, trainer.optimizer.optimizer
+            )
+
+
 arguments = TrainingArguments(
     "trained",
     max_steps=STEPS,
@@ -37,6 +50,7 @@ arguments = TrainingArguments(
 torch.manual_seed(0)
 config = GPT2Config(vocab_size=50, n_positions=8, n_embd=16, n_layer=1, n_head=2)
 examples = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(50, (40, 8))]
-result = Trainer(GPT2LMHeadModel(config), arguments, train_dataset=examples).train()
+trainer = Trainer(GPT2LMHeadModel(config), arguments, train_dataset=examples, callbacks=[RecordWholeState])
+result = trainer.train()
 with open(f"loss-{arguments.process_index}.txt", "w") as file:
     file.write(f"{result.training_loss}\n")
