@@ -109,7 +109,7 @@ class SnapshotCheckpointer:
         if problem := parts.missing_from(served_tensors, record):
             raise CheckpointError(problem)
         named, notes = self._models.names(tensors.mirrored_optimizers())
-        found = contents.split(served_tensors.pieces, tensors.layout, named)
+        found = contents.split(served_tensors.pieces, tensors.layout, named, served_tensors.originals)
         notes.absent += found.absent
         pieces = stage(
             found.tensors,

@@ -63,6 +63,11 @@ def key_of(optimizer: Optimizer) -> int:
     return _created.key(optimizer)
 
 
+def tracked_optimizers() -> list[Optimizer]:
+    """Return the process's optimizers, including those whose steps are no commit points."""
+    return list(_created.keys)
+
+
 def family_of(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer, followed by those that it holds in its attributes and may step."""
     family, known = [optimizer], {id(optimizer)}

@@ -85,12 +85,14 @@ def is_same_state(one: Any, other: Any) -> bool:
 class ServedTensors:
     """The pieces that a source serves, by name, and their description.
 
-    `is_valid` tells whether the script has left the pieces alone since.
+    `is_valid` tells whether the script has left the pieces alone since. `originals` names the held pieces that are
+    copies, by the ids of the script's storages.
     """
 
     pieces: dict[str, Tensor]
     values: dict[str, Any]
     is_valid: Callable[[], bool]
+    originals: dict[int, str]
 
 
 class ServedState:
@@ -177,5 +179,8 @@ class ServedState:
             "overwritten": overwritten,
         }
         return ServedTensors(
-            pieces, values, lambda: len(retention.intact(live)) == len(live) and gradients_valid()
+            pieces,
+            values,
+            lambda: len(retention.intact(live)) == len(live) and gradients_valid(),
+            {key: HELD + name for key, name in self.slots.originals().items()},
         )

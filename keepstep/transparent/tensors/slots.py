@@ -427,6 +427,15 @@ class Slots:
             one.fingerprint: one.data for one in self.held.values() if one.copied and one.data is not None
         }
 
+    def originals(self) -> dict[int, str]:
+        """Return the fingerprints of the `pieces` that are copies, by the ids of the script's storages."""
+        return {
+            id(storage): held.fingerprint
+            for entry, held in self.held.items()
+            if held.copied and (storage := entry.reference()) is not None
+            if storage.nbytes() == entry.size_bytes
+        }
+
     def contents(self) -> dict[str, Tensor]:
         """Return the bytes of the storages that the last capture has only fingerprinted, for a mirror."""
         found = [
