@@ -90,7 +90,7 @@ class SafetensorsExport:
         if not any(self.sizes.values()):
             advice = "export an earlier checkpoint, or resume the job and let the script save its model"
             raise CheckpointError("; ".join([*self.warnings, f"{path} has no whole tensors: {advice}"]))
-        found = {
+        found: dict[str, set[KeyPath]] = {
             "left_out": wanted & (index.incomplete() | absent.difference(index.paths)),
             "empty": empty,
             "differing": differing,

@@ -30,7 +30,7 @@ def gpt(variant: str, steps: int, width: int = 32) -> JobDescription:
 def test_gpt_recovers_exactly(tmp_path: Path, variant: str, width: int) -> None:
     """The wide models have buffers that are too large for a snapshot."""
     kills = Kill(18, ranks=(0,), at="reduced"), Kill(24, at="gathered")
-    exported = Exported(12, commits=2 if variant == "experts" else 1)
+    exported = Exported(8, "local_experts") if variant == "experts" else Exported(8)
     check_exact_recoveries(tmp_path, gpt(variant, 28, width), *kills, exported=exported)
 
 

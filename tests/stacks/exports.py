@@ -22,13 +22,11 @@ class Exported:
 
     Attributes:
         behind: Matches the parameters that have had one update less.
-        commits: The commit points of a step.
         left_out: Matches the parameters that the export must name instead of writing them.
     """
 
     step: int
     behind: str = "^$"
-    commits: int = 1
     left_out: str = "^$"
 
     def recording(self, folder: Path, job: JobDescription) -> JobDescription:
@@ -36,12 +34,12 @@ class Exported:
         return dataclasses.replace(job, environment={**job.environment, **variables})
 
     def saving(self, folder: Path, job: JobDescription) -> JobDescription:
-        options = (*job.options, "--checkpoint-every", f"{self.commits * self.step}steps")
+        options = (*job.options, "--checkpoint-every", f"{self.step}steps")
         return dataclasses.replace(job, options=options, checkpoints=folder / "checkpoints")
 
     def compare(self, folder: Path) -> None:
         checkpoint = max(folder.glob("checkpoints/step-*/manifest.json")).parent
-        saved = step_of(checkpoint) // self.commits
+        saved = step_of(checkpoint)
         output = folder / "export"
         assert main.run(["checkpoint", "export", str(checkpoint), str(output), "--optimizer"]) == 0
         found = load_file(output / "model.safetensors")

@@ -43,7 +43,7 @@ def test_zero_with_several_groups_recovers_exactly(tmp_path, stage):
         zero(stage, 24),
         Kill(15),
         Kill(ranks=(0,), at="saved"),
-        exported=Exported(12, LATER_GROUPS[stage]),
+        exported=Exported(5, LATER_GROUPS[stage]),
     )
     assert outcome.announcements[-1].step == 24  # the groups share a step
 

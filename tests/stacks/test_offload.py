@@ -30,7 +30,7 @@ def offload(stage, groups):
 
 @pytest.mark.parametrize(("stage", "groups"), [(0, 2), (1, 1), (2, 2), (3, 2)])
 def test_offload_recovers_exactly(compiled, tmp_path, stage, groups):
-    exported = Exported(12, "bias" if groups > 1 else "^$") if stage else None
+    exported = Exported(5, "bias" if groups > 1 else "^$") if stage else None
     check_exact_recoveries(
         tmp_path, offload(stage, groups), Kill(24, ranks=(0,)), Kill(35), exported=exported
     )

@@ -40,7 +40,7 @@ JOBS = {
 
 @pytest.mark.parametrize("name", JOBS)
 def test_optimizer_recovers_exactly(tmp_path, name):
-    exported = Exported(12) if name.startswith("fsdp1") else None
+    exported = Exported(5) if name.startswith("fsdp1") else None
     check_exact_recoveries(
         tmp_path, JOBS[name], Kill(21, ranks=(0,), at="within"), Kill(26, at="reduced"), exported=exported
     )

@@ -15,5 +15,5 @@ LIBRARIES = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "
 @pytest.mark.parametrize("sharding", ["zero1", "zero2", "zero3", "fsdp1", "fsdp1-flat"])
 def test_sharded_trainer_recovers_exactly(tmp_path, sharding):
     job = JobDescription(SCRIPTS / "sharded_trainer.py", [sharding, "32"], preload=LIBRARIES)
-    exported = Exported(12, "bias|ln_") if sharding.startswith("zero") else Exported(12)
+    exported = Exported(5, "bias|ln_") if sharding.startswith("zero") else Exported(5)
     check_exact_recoveries(tmp_path, job, Kill(21, ranks=(0,)), Kill(26), exported=exported)

@@ -83,10 +83,14 @@ class _Named(NamedTensor):
 
 
 def split(
-    pieces: Mapping[str, Tensor], layout: StorageLayout | None, named: Iterable[NamedTensor]
+    pieces: Mapping[str, Tensor],
+    layout: StorageLayout | None,
+    named: Iterable[NamedTensor],
+    originals: Mapping[int, str] = {},
 ) -> PartContents:
-    """Return the tensors to store for the pieces of an offering. They share its memory."""
+    """Return the tensors to store for the `pieces` and `originals` of `ServedTensors`. They share its memory."""
     owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
+    owners |= originals
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
     distinct: dict[int, _Named] = {}
     for entry in named:

@@ -24,7 +24,7 @@ from keepstep.transparent.checkpointing import shardings
 from keepstep.transparent.checkpointing.shardings import ParameterShard, ShardBlock
 from keepstep.transparent.snapshot.modules import namespace_of
 from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.optimizers import family_of, updated_by
+from keepstep.transparent.tensors.optimizers import family_of, tracked_optimizers, updated_by
 from keepstep.transparent.tensors.traits import defers_update, grouped_parameters, parameters_of
 from keepstep.worker.tensors.legacy_fsdp import parameter_groups
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
@@ -82,6 +82,7 @@ class Models:
         `optimizers` are the local ones, as a mirror names them.
         """
         try:
+            every = _with_others(optimizers)
             # The other partitions of a ZeroRedundancyOptimizer are out of date until its broadcast.
             stale = {
                 id(parameter)
@@ -91,7 +92,7 @@ class Models:
             } - set(map(id, _trained(optimizers)))
             weights = [
                 (shard._replace(blocks=()) if id(shard.key) in stale else shard, paths)
-                for shard, paths in self._weights(optimizers, None)
+                for shard, paths in self._weights(every, None)
             ]
             known = {id(shard.key) for shard, _ in weights}
             for owner, optimizer in optimizers.items():
@@ -100,8 +101,8 @@ class Models:
                         known.add(id(parameter))
                         path = (_optimizer_name(owner), "params", str(index))
                         weights.append((ParameterShard(parameter, parameter), [path]))
-            notes = ExportNotes(behind=self._behind(weights, optimizers))
-            return _with_state(weights, optimizers, notes), notes
+            notes = ExportNotes(behind=self._behind(weights, every))
+            return _with_state(weights, every, notes), notes
         except Exception as error:  # a checkpoint can be resumed without the tensors' names
             return [], ExportNotes(problem=f"they could not be named ({type(error).__name__}: {error})")
 
@@ -180,6 +181,17 @@ def _parameters(optimizer: Optimizer) -> list[Tensor]:
 
 def _trained(optimizers: Mapping[str, Optimizer]) -> list[Tensor]:
     return [parameter for optimizer in optimizers.values() for parameter in _parameters(optimizer)]
+
+
+def _with_others(optimizers: Mapping[str, Optimizer]) -> dict[str, Optimizer]:
+    """Add the optimizers of further parameters whose steps are no commit points, such as that of Megatron's experts."""
+    found, trained = dict(optimizers), set(map(id, _trained(optimizers)))
+    ordinal = max((int(owner.partition(".")[0]) for owner in optimizers), default=0)
+    for other in tracked_optimizers():
+        if vars(other).get("state") and trained.isdisjoint(map(id, _parameters(other))):
+            ordinal += 1
+            found[f"{ordinal}.0"] = other
+    return found
 
 
 def _shards(

@@ -9,7 +9,7 @@ from torch import nn
 
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing.contents import StoredTensors, split
-from keepstep.transparent.checkpointing.models import Models
+from keepstep.transparent.checkpointing.models import Models, NamedTensor
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 
 
@@ -49,3 +49,11 @@ def test_storages_round_trip_and_weights_have_their_names(monkeypatch) -> None:
     targets = {name: torch.zeros_like(piece) for name, piece in pieces.items()}
     served_tensors.download("", served_tensors.manifest("", 0)[0], targets)
     torch.testing.assert_close(targets, pieces)
+
+
+def test_tensor_that_is_served_as_a_copy_is_stored_once() -> None:
+    weight = torch.ones(4)
+    pieces = {"content:a": weight.clone().view(torch.uint8)}
+    named = [NamedTensor(weight.zero_(), [("model", "weight")])]
+    found = split(pieces, None, named, {id(weight.untyped_storage()): "content:a"})
+    torch.testing.assert_close(found.tensors, {"model/weight": torch.ones(4)})
