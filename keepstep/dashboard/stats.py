@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from keepstep.client.step_reports import RunReports
+from keepstep.core.state.incident import RESIZE, loss_is_upper_bound
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
@@ -114,7 +115,7 @@ def stats_of_rows(
     With `max_points`, neighbouring steps of the curves are merged. The other figures use every step.
     """
     started_s = status.get("started_s")
-    rows_by_rank = [rows for rows in rows_by_rank if len(rows)]
+    rows_by_rank = [_numbered_across_resizes(rows, incidents) for rows in rows_by_rank if len(rows)]
     if not rows_by_rank:
         if is_starting(status):
             return RunStats(status=status, incidents=incidents)
@@ -158,6 +159,15 @@ def stats_of_rows(
         lost_otherwise_s=sum(stall.lost_s for stall in stalls if not stall.incidents),
         steps_per_point=width,
     )
+
+
+def _numbered_across_resizes(rows: np.ndarray, incidents: Sequence[Mapping[str, Any]]) -> np.ndarray:
+    """Add the steps that a script's own checkpoint has kept. After such a resize, the ranks count from 0 again."""
+    for incident in incidents:
+        if loss_is_upper_bound(evidence := incident.get("evidence") or {}) and incident["generations"]:
+            rows, kept = rows.copy(), max(0, evidence[RESIZE]["step"] - incident["steps_lost"])
+            rows["step"][rows["generation"] >= incident["generations"][-1]] += kept
+    return rows
 
 
 def _last_of_each_step(rows: np.ndarray) -> np.ndarray:
