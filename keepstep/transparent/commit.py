@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 import traceback
-from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
@@ -19,7 +18,7 @@ from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
+from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
@@ -341,7 +340,7 @@ class CommitCoordinator:
             return None
         self._unreplicated = [problem for problem in problems if isinstance(problem, NoReplica)]
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
-            session.checks.failed(RECORD_CHECK, _listed(others), step)
+            session.checks.failed(RECORD_CHECK, list_reasons(others, MAX_LISTED), step)
             return None
         return record
 
@@ -370,7 +369,7 @@ class CommitCoordinator:
             state = "its parameters and optimizer state" if alone else problems[0].path
             checks.failed(REPLICA_CHECK, UNCOVERED.format(state=state, why=why), step)
         else:
-            checks.failed(REPLICA_CHECK, _listed(problems), step)
+            checks.failed(REPLICA_CHECK, list_reasons(problems, MAX_LISTED), step)
 
     def _save(self, record: CommitRecord, step: int, lineage: str) -> bool:
         session = self._session
@@ -403,7 +402,7 @@ class CommitCoordinator:
                 session, f"the script changed {list_names(written)} without the snapshots noticing"
             )
         if missed := [*self._script.heap.scan_all(), *self._census.scan(session.machine.step_count)]:
-            report_inexact(session, f"the snapshots missed a change in {_listed(missed)}")
+            report_inexact(session, f"the snapshots missed a change in {list_reasons(missed, MAX_LISTED)}")
 
     # ---- the barrier ----------------------------------------------------------------------------
 
@@ -464,8 +463,3 @@ class CommitCoordinator:
                 return False
             session.dispatch(BarrierPassed(pending=session.checkpoints.decode(pending)))
         return True
-
-
-def _listed(items: Sequence[Problem | str]) -> str:
-    more = f" (and {len(items) - MAX_LISTED} more)" if len(items) > MAX_LISTED else ""
-    return "; ".join(map(str, items[:MAX_LISTED])) + more

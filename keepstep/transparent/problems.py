@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.errors import KeepstepError
@@ -38,3 +39,9 @@ class InexactRestoreError(RestoreError):
     def __init__(self, reason: str, extra: object) -> None:
         super().__init__(reason)
         self.extra = extra
+
+
+def list_reasons(reasons: Sequence[Problem | str], limit: int) -> str:
+    """Join the first `limit` reasons, and count the others."""
+    more = f" (and {len(reasons) - limit} more)" if len(reasons) > limit else ""
+    return "; ".join(map(str, reasons[:limit])) + more

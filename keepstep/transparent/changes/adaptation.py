@@ -27,7 +27,7 @@ from keepstep.transparent.changes.sources import SourceEdit, instruction_at
 from keepstep.transparent.changes.storages import StorageVersions
 from keepstep.transparent.changes.versions import HeapVersions
 from keepstep.transparent.collectives.results import ResultRenaming
-from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot.comparison import paths
 from keepstep.transparent.snapshot.image import Image, decode, encode, without_data, without_roots
@@ -185,8 +185,7 @@ class RecordAdaptation:
                 f"{path} is in use with the old code of the {node.kind} {node.name.removesuffix(OUTDATED)}"
             )
         if refused := list(dict.fromkeys(report.refused)):
-            more = f" (and {len(refused) - _MAX_LISTED} more)" if len(refused) > _MAX_LISTED else ""
-            raise RestoreError(f"these changes cannot be merged: {'; '.join(refused[:_MAX_LISTED])}{more}")
+            raise RestoreError(f"these changes cannot be merged: {list_reasons(refused, _MAX_LISTED)}")
         self._states[state.step] = dataclasses.replace(
             state, site=own.site, heap=encode(image), tensors=tensors
         )

@@ -21,7 +21,6 @@ from keepstep.transparent.changes.versions import (
     HeapVersions,
     NodeVersions,
     has_same_meta,
-    is_member,
     is_never_merged,
     is_opaque,
     is_script_root,
@@ -34,6 +33,7 @@ from keepstep.transparent.snapshot.nodes import (
     HeapNode,
     edges,
     is_address,
+    is_member,
     links,
     with_edges,
 )
@@ -247,13 +247,8 @@ class HeapMerge:
         if type(rest) is type(was) is type(now) is range and (rest.stop, was.step) == (was.stop, now.step):
             assert own is not None
             self.report.apply(path, repr(was), repr(now))
-            return self._add(
-                own._replace(
-                    meta=dumps(
-                        range(rest.start, max(rest.start, now.stop) if now.step > 0 else now.stop, now.step)
-                    )
-                )
-            )
+            stop = max(rest.start, now.stop) if now.step > 0 else now.stop
+            return self._add(own._replace(meta=dumps(range(rest.start, stop, now.step))))
         if new is ABSENT and holder.kind in SCOPES:
             return ABSENT
         elif own is not None and old is not None and rest is ABSENT and own.born <= self._first.header.number:

@@ -12,7 +12,7 @@ from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.storages import StorageVersions, storage_of
 from keepstep.transparent.snapshot.comparison import ADOPTED, alike, essence_of, format_path
 from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, edges, has_address
+from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, edges, has_address, is_member
 from keepstep.transparent.snapshot.pages import pack, unpack
 from keepstep.transparent.snapshot.pools import loads
 
@@ -171,11 +171,6 @@ def _common_links(left: Image, ours: int, right: Image, theirs: int) -> list[tup
         if type(child) is list and left.table[child[0]].kind not in _IMMUTABLE_KINDS
         if (is_script_root(label) if ours == left.header.root else not is_member(label))
     ]
-
-
-def is_member(label: Any) -> bool:
-    """Return whether a label numbers the objects in a set, whose order differs between processes."""
-    return type(label) is tuple and label[0] == "member"
 
 
 def has_same_meta(ours: HeapNode, theirs: HeapNode) -> bool:

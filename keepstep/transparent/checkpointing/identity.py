@@ -21,6 +21,7 @@ from types import ModuleType
 from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.launch import Invocation
+from keepstep.transparent.problems import list_reasons
 from keepstep.worker.process import setup_inputs
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
@@ -127,7 +128,12 @@ class IdentityObserver:
 
     def edits(self, saved: ScriptIdentity) -> dict[str, SourceEdit]:
         """Return the modules whose text has changed and still compiles, by name."""
-        changed, found = self._changed_sources(saved), {}
+        return self._edits_among(saved, self._changed_sources(saved))
+
+    def _edits_among(
+        self, saved: ScriptIdentity, changed: Mapping[str, bytes | None]
+    ) -> dict[str, SourceEdit]:
+        found = {}
         for module, (name, packed) in saved.texts.items():
             if name in changed:
                 with contextlib.suppress(SyntaxError, ValueError, RecursionError):
@@ -149,7 +155,7 @@ class IdentityObserver:
 
     def _source_changes(self, saved: ScriptIdentity) -> Iterator[IdentityChange]:
         changed = self._changed_sources(saved)
-        edits = {edit.path: edit for edit in self.edits(saved).values()} if changed else {}
+        edits = {edit.path: edit for edit in self._edits_among(saved, changed).values()}
         for name, text in changed.items():
             path = os.path.join(self._root, name)
             difference = f"{path} is missing" if text is None else f"{path} has changed"
@@ -193,8 +199,7 @@ class IdentityObserver:
 
 def explain(changes: list[IdentityChange]) -> str:
     """Return what has changed, and what the user can do about it."""
-    more = f" (and {len(changes) - _MAX_LISTED} more)" if len(changes) > _MAX_LISTED else ""
-    text = "; ".join(change.text for change in changes[:_MAX_LISTED]) + more
+    text = list_reasons([change.text for change in changes], _MAX_LISTED)
     text = f"its snapshots belong to another program: {text}. Undo that to resume"
     if all(change.kind for change in changes):
         text += f", or pass {CHANGES_FLAG} to apply the changes"

@@ -201,7 +201,7 @@ class Resumption:
             first_heaps=first_heaps,
         )
         self._record = dataclasses.replace(self._record, route=route)
-        if (upgrades := self._observer.version_changes(saved)) and self._stored.header.rank == 0:
+        if self._stored.header.rank == 0 and (upgrades := self._observer.version_changes(saved)):
             session.log(f"resuming with other versions: {'; '.join(change.text for change in upgrades)}")
         return applied, ignored
 

@@ -8,7 +8,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import BOXES, SCOPES, HeapNode, edges, has_address, is_address
+from keepstep.transparent.snapshot.nodes import (
+    BOXES,
+    SCOPES,
+    HeapNode,
+    edges,
+    has_address,
+    is_address,
+    is_member,
+)
 from keepstep.transparent.snapshot.pages import pack
 
 #: The labels of adopted globals among the roots start with this.
@@ -89,15 +97,11 @@ def pairs(
         others = edges(theirs, right.table)
         for label, child in edges(ours, left.table).items():
             other = others.get(label)
-            if type(child) is list and type(other) is list and not _is_tagged(label, "member"):
+            if type(child) is list and type(other) is list and not is_member(label):
                 if pair.parent is None and label.startswith(ADOPTED):
                     later.append(Pair(child[0], other[0], pair, label, True))
                 else:
                     queue.append(Pair(child[0], other[0], pair, label, pair.adopted))
-
-
-def _is_tagged(label: Any, tag: str) -> bool:
-    return type(label) is tuple and label[0] == tag
 
 
 def trail(pair: Pair) -> list[Pair]:

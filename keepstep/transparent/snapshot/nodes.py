@@ -108,6 +108,11 @@ def edges(node: HeapNode, table: Table) -> dict[Any, Any]:
     return labelled | node.held if node.held else labelled
 
 
+def is_member(label: Any) -> bool:
+    """Return whether a label numbers the objects in a set, whose order differs between processes."""
+    return type(label) is tuple and label[0] == "member"
+
+
 def with_edges(node: HeapNode, labelled: dict[Any, Any], held_names: Collection[str]) -> HeapNode:
     """The inverse of `edges`. Only labels that are names or plain keys may have been added or removed."""
     held = {name: child for name, child in labelled.items() if name in held_names}

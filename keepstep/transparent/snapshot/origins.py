@@ -11,7 +11,7 @@ from collections import deque
 
 from keepstep.transparent.snapshot.comparison import ADOPTED
 from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import edges
+from keepstep.transparent.snapshot.nodes import edges, is_member
 
 
 def assign_origins(image: Image) -> dict[int, bytes]:
@@ -23,9 +23,7 @@ def assign_origins(image: Image) -> dict[int, bytes]:
         for label, child in edges(image.table[parent], image.table).items():
             if type(child) is not list or child[0] in paths:
                 continue
-            if (type(label) is tuple and label[0] == "member") or (
-                parent == root and label.startswith(ADOPTED)
-            ):
+            if is_member(label) or (parent == root and label.startswith(ADOPTED)):
                 continue
             paths[child[0]] = hashlib.blake2b(paths[parent] + ascii(label).encode(), digest_size=8).digest()
             queue.append(child[0])
