@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 from collections.abc import Mapping, Sequence
 from contextlib import contextmanager
@@ -73,6 +74,7 @@ def in_child(function, *arguments):
     here, there = context.Pipe(duplex=False)
 
     def answer():
+        gc.freeze()  # hides the meshes that earlier tests left in the parent from the scan of the heap
         try:
             there.send((function(*arguments), None))
         except Exception as error:
