@@ -136,7 +136,7 @@ groups:
           severity: warning
         annotations:
           summary: "The ledger cannot be written"
-          description: "{{ $labels.instance }}: training continues, but new events are not saved. Is the disk of the run directory full?"
+          description: "{{ $labels.instance }}: training continues, but new events are only in memory. Is the disk of the run directory full?"
           runbook_url: docs/operations.md#alert-ledger-lost
 
       - alert: KeepstepLedgerSlow

@@ -333,7 +333,7 @@ class Controller:
                     )
             for task in self._measurements:
                 task.cancel()
-            self._writer.close()
+            await self._writer.close()
 
     async def _next_event(self) -> evt.Event | act.Persist:
         if self._internal_events:

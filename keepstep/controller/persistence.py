@@ -1,20 +1,36 @@
 """Writes the state machine's decisions to the local ledger and its followers before they are executed.
 
-If the disk is full, entries are lost but the job continues.
+If the disk is full, the job continues, and entries wait in memory until there is space.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
 
 from keepstep.controller.failover import Replicator
 from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
 from keepstep.ledger.incidents import IncidentIndex
-from keepstep.ledger.store import Ledger, LedgerWriteFailed
+from keepstep.ledger.store import Ledger, LedgerEntry, LedgerWriteFailed, canonical
+
+MAX_BACKLOG_BYTES = 16 << 20
+RETRY_S = 1.0
+
+Items = Sequence[tuple[str, Mapping[str, Any]]]  # the kind and body of each entry
+
+
+class _DeferredBatch(NamedTuple):
+    """The entries of a transaction that failed. `size` is the length of their bodies as JSON."""
+
+    items: Items
+    time_ns: int
+    size: int
 
 
 class LedgerWriter:
@@ -33,37 +49,83 @@ class LedgerWriter:
     ) -> None:
         self._ledger, self._incidents, self._counters = ledger, incidents, counters
         self._replicator, self._log_line, self._failed = replicator, log_line, failed
-        self._lost = 0
+        self._backlog: deque[_DeferredBatch] = deque()
+        self._backlog_bytes = 0
+        self._lost = 0  # entries after the backlog
+        self._retry_s = 0.0
         self._executor = ThreadPoolExecutor(1, "keepstep-ledger")
 
     async def write(self, entries: Sequence[Persist]) -> None:
-        """Write entries durably, or report the failure through `failed`. Raises `SupersededError`."""
-        if not entries:
+        """Write entries durably, or report the failure through `failed`. Raises `SupersededError`.
+
+        Without entries, this retries those that are waiting, at most once in RETRY_S.
+        """
+        if not entries and not (self._is_behind() and time.monotonic() >= self._retry_s):
             return
-        items = [(entry.kind, entry.body) for entry in entries]
-        if self._lost:
-            items.insert(0, ("note", {"text": f"{self._lost} entries before this one could not be written"}))
+        items: Items = [(entry.kind, entry.body) for entry in entries]
         try:
-            # Write in a thread, so that a slow disk does not block the agent connections.
-            written = await asyncio.get_running_loop().run_in_executor(
-                self._executor, self._ledger.append_all, items
-            )
+            await self._write_backlog()
+            for line in await self._append(items) if items else ():
+                self._incidents.read(line)
         except LedgerWriteFailed as failure:
-            if not self._lost:
+            if not self._is_behind():
                 self._failed(str(failure))
-            self._lost += len(entries)
-            self._counters.entries_lost += len(entries)
-            for entry in entries:
-                self._incidents.add(entry.kind, entry.body, time.time())
+            self._retry_s = time.monotonic() + RETRY_S
+            self._defer(items)
             return
-        for line in written:
-            self._incidents.read(line)
-        if self._lost:
-            self._log_line(f"the ledger is writable again ({self._lost} entries are missing)", "warning")
-        self._lost = 0
-        self._replicator.on_written(written)
         await self._replicator.wait_for_commit()
 
-    def close(self) -> None:
-        """Wait for pending writes and shut down the writer thread."""
-        self._executor.shutdown(wait=True)
+    async def close(self) -> None:
+        """Try the waiting entries once more, and shut down the writer thread."""
+        try:
+            await self._write_backlog()
+        except LedgerWriteFailed:
+            missing = self._lost + sum(len(batch.items) for batch in self._backlog)
+            self._log_line(f"the ledger is still not writable: {missing} entries are missing", "error")
+        finally:
+            self._executor.shutdown(wait=True)
+
+    def _is_behind(self) -> bool:
+        return bool(self._backlog or self._lost)
+
+    async def _append(self, items: Items, time_ns: int | None = None) -> list[LedgerEntry]:
+        # Write in a thread, so that a slow disk does not block the agent connections.
+        written = await asyncio.get_running_loop().run_in_executor(
+            self._executor, self._ledger.append_all, items, time_ns
+        )
+        self._replicator.on_written(written)
+        return written
+
+    def _defer(self, items: Items) -> None:
+        """Keep entries for a later attempt. Past the limit, all further ones are lost, which leaves one gap."""
+        # Membership may change only one committed entry at a time. The replicator proposes the change again.
+        texts = [(kind, canonical(body)) for kind, body in items if body.get("about") != "deputies"]
+        if not texts:
+            return
+        copies: Items = [(kind, json.loads(text)) for kind, text in texts]
+        batch = _DeferredBatch(copies, time.time_ns(), sum(len(text) for _, text in texts))
+        for kind, body in copies:
+            self._incidents.add(kind, body, batch.time_ns / 1e9)
+        if not self._lost and self._backlog_bytes + batch.size <= MAX_BACKLOG_BYTES:
+            self._backlog.append(batch)
+            self._backlog_bytes += batch.size
+            return
+        if not self._lost:
+            limit = f"{MAX_BACKLOG_BYTES >> 20} MiB"
+            self._log_line(f"over {limit} of entries wait for the ledger: further ones are lost", "error")
+        self._lost += len(copies)
+        self._counters.entries_lost += len(copies)
+
+    async def _write_backlog(self) -> None:
+        """Write the waiting entries with their original times. Raises LedgerWriteFailed."""
+        if not self._is_behind():
+            return
+        while self._backlog:
+            await self._append(self._backlog[0].items, self._backlog[0].time_ns)
+            self._backlog_bytes -= self._backlog.popleft().size
+        if self._lost:
+            await self._append(
+                [("note", {"text": f"{self._lost} entries before this one could not be written"})]
+            )
+        self._log_line(f"the ledger is writable again ({self._lost or 'no'} entries are missing)", "warning")
+        self._lost = 0

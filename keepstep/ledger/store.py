@@ -129,13 +129,16 @@ class Ledger:
         """Append one entry durably. Raises LedgerWriteFailed and leaves the ledger unchanged on failure."""
         return self.append_all([(kind, body)])[0]
 
-    def append_all(self, items: Iterable[tuple[str, Mapping[str, Any]]]) -> list[LedgerEntry]:
-        """Append entries atomically, in one transaction."""
+    def append_all(
+        self, items: Iterable[tuple[str, Mapping[str, Any]]], time_ns: int | None = None
+    ) -> list[LedgerEntry]:
+        """Append entries atomically, in one transaction. `time_ns` defaults to the current time."""
         began_s = time.perf_counter()
         written: list[LedgerEntry] = []
         sequence, head = self.tip
         for kind, body in items:
-            sequence, text, now_ns = sequence + 1, canonical(body), self._clock_ns()
+            sequence, text = sequence + 1, canonical(body)
+            now_ns = self._clock_ns() if time_ns is None else time_ns
             entry = LedgerEntry(
                 sequence, now_ns, kind, text, head, entry_hash(sequence, now_ns, kind, text, head)
             )

@@ -430,7 +430,7 @@ class JobMachine:
         if not self.state.ledger_lost:
             self.state.ledger_lost = True
             self.state.log(
-                f"cannot write the ledger ({event.reason}): training continues, but events are not recorded",
+                f"cannot write the ledger ({event.reason}): training continues, and entries wait in memory",
                 "error",
             )
 

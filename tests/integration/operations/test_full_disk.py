@@ -1,4 +1,4 @@
-"""A full disk under the run directory loses output and ledger entries, but training continues."""
+"""A full disk under the run directory loses output and delays ledger entries, but training continues."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.ledger.incidents import read_incidents
 from tests.integration.jobs import run_job
 from tests.integration.launched import LONG, TWO_AND_A_SPARE, FakeWorkerJob, assert_cleaned_up
 from tests.support.disks import tiny_disk
@@ -68,6 +69,7 @@ def test_job_survives_a_kill_while_the_disk_is_full(tmp_path: Path, tiny_run_dir
         weights.append(output.splitlines()[-1])
         if run_dir.parent == tiny_run_dir:
             assert "cannot write the ledger" in job.output and "training continues" in job.output
+            assert [incident["state"] for incident in read_incidents(run_dir)] == ["closed"]
             assert "bytes are missing here: the disk was full" in output
             assert f"did step {FULL - 1} " in output and f"did step {KILLED} " not in output
     assert weights[0] == weights[1] and weights[0].startswith("weights")

@@ -95,8 +95,7 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
         entries = reader.entries()
         assert reader.verify().flaw is None
-    assert [entry.kind for entry in entries] == ["note", "end"]
-    assert "3 entries before this one could not be written" in entries[0].body
+    assert [entry.kind for entry in entries] == ["incident"] * 3 + ["end"]
 
 
 def test_deadline_fires_without_other_events(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def test_accepted_request_is_already_in_the_ledger(tmp_path: Path) -> None:
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         append_all = job.ledger.append_all
-        job.ledger.append_all = lambda items: time.sleep(0.3) or append_all(items)  # type: ignore[method-assign]
+        job.ledger.append_all = lambda *args: time.sleep(0.3) or append_all(*args)  # type: ignore[method-assign]
         status, _ = await job.request("POST", "/api/fill", body=b'{"command": ["a"]}')
         assert status == 202
         assert [entry.kind for entry in LedgerReader(tmp_path / "ledger.sqlite").entries()] == ["note"]
