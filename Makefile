@@ -31,14 +31,14 @@ KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard
 
-# `make test-all` runs the first lanes in one pytest session, so that they share imports and baseline runs. The
+# After `make test`, `make test-all` runs the first lanes in one pytest session, to share imports and baseline runs. The
 # background lanes run one test at a time and often wait, so they overlap with the second lanes.
 # tests/support/lanes.py says which tests each lane has.
-FIRST_LANES := quick slow recovery cluster operations compat chaos
+FIRST_LANES := slow recovery cluster operations compat chaos
 SECOND_LANES := schedulers transparent stacks
 BACKGROUND_LANES := wheel cuda pythons
-# If the first lanes take longer in CI, the others would not fit its time limit.
-SLOW_CI_S := 1500
+# If `make test` takes longer in CI, the other lanes would not fit its time limit.
+SLOW_CI_S := 150
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -53,7 +53,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda pythons kubernetes demo demo-network test test-all test-first $(addprefix test-,$(FIRST_LANES) \
+.PHONY: help venv venv-cuda pythons kubernetes demo demo-network test test-quick test-all test-first $(addprefix test-,$(FIRST_LANES) \
 	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench clean
 
 help:
@@ -152,9 +152,10 @@ test-first: venv
 test-all: venv
 	@rm -rf $(JUNIT) && mkdir -p $(JUNIT)
 	@status=0; began=$$(date +%s); \
-	$(MAKE) test-first || status=1; \
+	$(MAKE) test || status=1; \
 	if [ -n "$$KEEPSTEP_TEST_CI" ] && [ $$(($$(date +%s) - began)) -gt $(SLOW_CI_S) ]; then \
 	  export KEEPSTEP_TEST_CI=slow; echo "== this machine is slow: omitting tests/support/not_in_slow_ci.txt"; fi; \
+	$(MAKE) test-first || status=1; \
 	$(MAKE) -k $(BACKGROUND_LANES:%=test-%) >build/background-lanes.log 2>&1 & background=$$!; \
 	$(MAKE) -k $(SECOND_LANES:%=test-%) || status=1; \
 	wait $$background || status=1; \

@@ -24,7 +24,8 @@ def test_every_test_file_is_listed_by_one_lane() -> None:
 def test_test_all_runs_every_lane_once() -> None:
     makefile = (lanes.ROOT / "Makefile").read_text()
     stages = re.findall(r"(?m)^(?:FIRST|SECOND|BACKGROUND)_LANES := (.*)$", makefile)
-    assert sorted(" ".join(stages).split()) == sorted(lanes.PATHS)
+    assert "$(MAKE) test ||" in makefile
+    assert sorted(["quick", *" ".join(stages).split()]) == sorted(lanes.PATHS)
 
 
 @pytest.mark.parametrize(
