@@ -34,9 +34,7 @@ class _DeferredBatch(NamedTuple):
 
 
 class LedgerWriter:
-    """Writes ledger entries in order. `failed(reason)` is called once at the start of each run of failed
-    writes.
-    """
+    """Writes ledger entries in order. `failed(reason)` is called when a write fails and no entry is waiting."""
 
     def __init__(
         self,
@@ -65,14 +63,15 @@ class LedgerWriter:
         items: Items = [(entry.kind, entry.body) for entry in entries]
         try:
             await self._write_backlog()
-            for line in await self._append(items) if items else ():
-                self._incidents.read(line)
+            written = await self._append(items) if items else []
         except LedgerWriteFailed as failure:
             if not self._is_behind():
                 self._failed(str(failure))
             self._retry_s = time.monotonic() + RETRY_S
             self._defer(items)
             return
+        for line in written:
+            self._incidents.read(line)
         await self._replicator.wait_for_commit()
 
     async def close(self) -> None:
