@@ -168,7 +168,7 @@ class Controller:
             ledger, self._ask_all, succession, links=self._links, note=self.note, log_line=log_line
         )
         self._writer = LedgerWriter(
-            ledger, self.incidents, self._counters, self.replicator, log_line, self._ledger_failed
+            ledger, self.incidents, self._counters, self.replicator, log_line, self._internal_events.append
         )
         self._log_collector = LogCollector(self.run_dir, self._ask_all, partial(machine.snapshot, 0))
         self._incident_collector = IncidentCollector(
@@ -424,9 +424,6 @@ class Controller:
                 raise AssertionError("Persist actions are handled by the ledger writer")
 
     # ---- the ledger -------------------------------------------------------------------------------
-
-    def _ledger_failed(self, reason: str) -> None:
-        self._internal_events.append(evt.PersistFailed(reason=reason))
 
     def note(self, body: dict[str, Any]) -> None:
         """Queue a ledger note, to be written between two steps of the state machine."""

@@ -248,7 +248,7 @@ class JobMetrics:
         )
         yield GaugeMetricFamily(
             "keepstep_ledger_lost",
-            "1 once a ledger write has failed, else 0.",
+            "1 while the ledger lacks entries because a write failed, else 0.",
             int(snapshot["ledger_lost"]),
         )
         yield CounterMetricFamily(

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from keepstep.controller.failover import Replicator
 from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
+from keepstep.core.events import PersistFailed, PersistResumed
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger, LedgerEntry, LedgerWriteFailed, canonical
 
@@ -34,7 +35,7 @@ class _DeferredBatch(NamedTuple):
 
 
 class LedgerWriter:
-    """Writes ledger entries in order. `failed(reason)` is called when a write fails and no entry is waiting."""
+    """Writes ledger entries in order. `report` is called when writes begin to fail, and when they succeed again."""
 
     def __init__(
         self,
@@ -43,18 +44,19 @@ class LedgerWriter:
         counters: EventCounters,
         replicator: Replicator,
         log_line: Callable[[str, str], None],
-        failed: Callable[[str], None],
+        report: Callable[[PersistFailed | PersistResumed], None],
     ) -> None:
         self._ledger, self._incidents, self._counters = ledger, incidents, counters
-        self._replicator, self._log_line, self._failed = replicator, log_line, failed
+        self._replicator, self._log_line, self._report = replicator, log_line, report
         self._backlog: deque[_DeferredBatch] = deque()
         self._backlog_bytes = 0
         self._lost = 0  # entries after the backlog
         self._retry_s = 0.0
+        self._is_failing = False
         self._executor = ThreadPoolExecutor(1, "keepstep-ledger")
 
     async def write(self, entries: Sequence[Persist]) -> None:
-        """Write entries durably, or report the failure through `failed`. Raises `SupersededError`.
+        """Write entries durably, or report the failure. Raises `SupersededError`.
 
         Without entries, this retries those that are waiting, at most once in RETRY_S.
         """
@@ -65,11 +67,15 @@ class LedgerWriter:
             await self._write_backlog()
             written = await self._append(items) if items else []
         except LedgerWriteFailed as failure:
-            if not self._is_behind():
-                self._failed(str(failure))
+            if not self._is_failing:
+                self._is_failing = True
+                self._report(PersistFailed(reason=str(failure)))
             self._retry_s = time.monotonic() + RETRY_S
             self._defer(items)
             return
+        if self._is_failing:
+            self._is_failing = False
+            self._report(PersistResumed(missing=self._counters.entries_lost))
         for line in written:
             self._incidents.read(line)
         await self._replicator.wait_for_commit()

@@ -235,7 +235,7 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
     if status["ledger_lost"]:
-        lines.append("the ledger cannot be written: a controller could not resume the job from it")
+        lines.append("ledger entries could not be written: a controller could not resume the job from it")
     return lines
 
 

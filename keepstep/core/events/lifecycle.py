@@ -68,6 +68,13 @@ class PersistFailed(Event):
     reason: str
 
 
+@message("PersistResumed")
+class PersistResumed(Event):
+    """The ledger can be written again. `missing` counts the entries that this controller has lost."""
+
+    missing: int
+
+
 API_STOP = "API"  # `StopRequested.signal` of a planned stop, through the HTTP API
 
 

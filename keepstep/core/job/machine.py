@@ -40,6 +40,7 @@ from keepstep.core.events import (
     NodeRecoveryPlanned,
     NodeResumed,
     PersistFailed,
+    PersistResumed,
     PreemptionEvent,
     PriorUpdatesCounted,
     ProbeAnswered,
@@ -283,6 +284,8 @@ class JobMachine:
                 state.impaired = event.impaired
             case PersistFailed():
                 self._persist_failed(event)
+            case PersistResumed():
+                state.ledger_lost = event.missing > 0
             case StopRequested():
                 stop_requested(state, event, now_s)
             case Ticked():

@@ -11,13 +11,14 @@ from keepstep.controller import persistence
 from keepstep.controller.failover import Replicator
 from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
+from keepstep.core.events import PersistResumed
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger
 
 
 class Writing:
     def __init__(self, ledger):
-        self.ledger, self.logs, self.counters = ledger, [], EventCounters()
+        self.ledger, self.logs, self.events, self.counters = ledger, [], [], EventCounters()
         replicator = Replicator(ledger, None, None, links={}, note=None, log_line=None)
         self.writer = persistence.LedgerWriter(
             ledger,
@@ -25,7 +26,7 @@ class Writing:
             self.counters,
             replicator,
             lambda text, _: self.logs.append(text),
-            self.logs.append,
+            self.events.append,
         )
 
     def write(self, *bodies):
@@ -64,7 +65,7 @@ def test_entries_keep_their_order_time_and_content(writing, monkeypatch, occasio
     occasion(writing)
     assert writing.stored() == [{"ranks": [1]}, {"ranks": [1, 2]}]
     assert all(entry.time_ns <= freed_ns for entry in writing.ledger.entries())
-    assert writing.logs[1:] == ["the ledger is writable again (no entries are missing)"]
+    assert writing.logs == ["the ledger is writable again (no entries are missing)"]
     assert writing.counters.entries_lost == 0
 
 
@@ -78,7 +79,8 @@ def test_entries_past_the_limit_leave_one_noted_gap(writing):
         {"text": "2 entries before this one could not be written"},
         {"n": 4},
     ]
-    assert "further ones are lost" in writing.logs[1] and writing.counters.entries_lost == 2
+    assert "further ones are lost" in writing.logs[0] and writing.counters.entries_lost == 2
+    assert writing.events[1:] == [PersistResumed(missing=2)]
 
 
 def test_membership_changes_are_not_deferred(writing):
@@ -87,6 +89,7 @@ def test_membership_changes_are_not_deferred(writing):
             writing.write({"about": "deputies", "seat": "", "term": 1, "seats": {node: ""}, "were": []})
     writing.write({"n": 1})
     assert writing.stored() == [{"n": 1}]
+    assert writing.events[1:] == [PersistResumed(missing=0)]
 
 
 def test_entries_that_were_never_written_are_counted_at_the_end(writing):

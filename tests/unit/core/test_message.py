@@ -24,7 +24,7 @@ def test_agents_may_not_send_requests_or_the_controllers_own_findings():
     assert names(declared(Event) - declared(AgentEvent)) >= {
         *("MigrationRequested", "DrainRequested", "UndrainRequested", "BackfillAdded", "BackfillRemoved"),
         *("AgentJoined", "AgentLost", "AgentDisconnected", "LinkMeasured", "Progressed", "SignalSeen"),
-        *("PersistFailed", "StopRequested", "Ticked"),
+        *("PersistFailed", "PersistResumed", "StopRequested", "Ticked"),
     }
 
 

@@ -12,6 +12,7 @@ from keepstep.core.actions import (
 from keepstep.core.events import (
     AgentLost,
     PersistFailed,
+    PersistResumed,
     ScriptEnded,
     ScriptFailed,
     StopRequested,
@@ -206,6 +207,14 @@ def test_ledger_write_failure_is_logged_once_and_training_continues() -> None:
     job.die(1)
     job.advance_time(0.02)
     assert job.generation.number == 1
+
+
+@pytest.mark.parametrize("missing", [0, 2])
+def test_writable_ledger_counts_as_lost_only_if_entries_are_missing(missing: int) -> None:
+    job = training()
+    job.send(PersistFailed(reason="no space left"))
+    job.send(PersistResumed(missing=missing))
+    assert job.machine.snapshot()["ledger_lost"] == bool(missing)
 
 
 def test_rank_stuck_in_the_final_barrier_is_released() -> None:
