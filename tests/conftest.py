@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support import lanes
 from tests.support.distribution import scheduler, sort_longest_first
@@ -98,7 +99,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_collection_finish() -> None:
     """Exclude imported modules and collected tests from later garbage collections."""
     gc.collect()
-    gc.freeze()
+    freeze_inherited()
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -22,6 +22,7 @@ from typing import Any
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.worker.process import input_recorder
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
+from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
 from keepstep.worker.process.script_runner import run, set_proc_cmdline
 from keepstep.worker.session.rank_environment import guard_rank_variables, recording_rank_reads
@@ -119,7 +120,7 @@ def main(agent: socket.socket, modules: str) -> None:
                 _reply(agent, {"unsafe": f"importing {name} initializes CUDA"})
                 return
     preload_transparent_mode()
-    gc.freeze()  # keeps a worker's garbage collector from writing to shared pages
+    freeze_inherited()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
     _reply(agent, {"ready": True})
     inherited = keep_inherited()

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from keepstep.worker import forkserver
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
+from keepstep.worker.process.heap import freeze_inherited
 
 MAX_REQUEST_BYTES = 1 << 20
 
@@ -35,7 +36,7 @@ def accept_clients(listener: socket.socket) -> Iterator[socket.socket]:
 def fork_commands(path: str) -> NoReturn:
     """Serve requests on the socket at `path`, and run each command in a forked process."""
     gc.collect()
-    gc.freeze()
+    freeze_inherited()
     inherited = keep_inherited()
     python, *args = _serve(path)
     run_and_exit(lambda: forkserver.run([python, "-u", *args]), inherited)

@@ -15,6 +15,7 @@ import socket
 import sys
 
 from keepstep.worker import forkserver
+from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.forking import accept_clients, fork_commands
 from tests.support.namespaces import enter_network
 
@@ -35,7 +36,7 @@ def main(path: str, modules: str) -> None:
             importlib.import_module(name)
         forkserver.preload_transparent_mode()
         gc.collect()
-        gc.freeze()
+        freeze_inherited()
         if os.fork() == 0:
             listener.close()
             fork_commands(path + SCRIPTS)

@@ -34,7 +34,7 @@ def test_rotations_and_appends_happen_once(tmp_path, baseline):
 
 
 def test_journal_outlives_its_node(tmp_path, baseline):
-    job = dataclasses.replace(ROTATING, nodes=2)
+    job = dataclasses.replace(ROTATING, nodes=2, arguments=["--gc-freeze"])
     outcome = run_protected(tmp_path / "job", job, [Kill(8, at="published", ranks=(0,), node=True)])
     assert_equivalent(baseline, outcome)
     assert not file_reasons(outcome)

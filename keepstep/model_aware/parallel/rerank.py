@@ -9,7 +9,6 @@ cannot be updated: `init(symmetric=True)` promises that there are none, or that 
 from __future__ import annotations
 
 import functools
-import gc
 import itertools
 import math
 from collections.abc import Iterable, Sequence
@@ -24,6 +23,7 @@ from torch.distributed.tensor import DTensor
 from keepstep.errors import UsageError
 from keepstep.model_aware.loaders.samplers import sharding_samplers
 from keepstep.worker.process import torch_internals
+from keepstep.worker.process.heap import tracked_objects
 
 _UNAVAILABLE = torch_internals.unavailable(torch_internals.RERANK)
 if not _UNAVAILABLE:
@@ -52,7 +52,7 @@ class Reranker:
         self._groups = list(groups)
         if _UNAVAILABLE:  # a spare can still take the rank that it was built as
             return
-        objects = gc.get_objects()  # `type`, since isinstance triggers lazy modules and proxies
+        objects = tracked_objects()  # `type`, since isinstance triggers lazy modules and proxies
         self._meshes = [found for found in objects if issubclass(type(found), DeviceMesh)]
         self._mesh_infos = [found for found in objects if issubclass(type(found), DataParallelMeshInfo)]
         self.samplers = sharding_samplers(objects)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.process.heap import tracked_objects
 
 
 class AccumulationState:
@@ -33,7 +33,7 @@ def protect_accelerators(protected: Protected) -> None:
     if module is None or not module.GradientState._shared_state:  # no Accelerator was created
         return
     # `type`, since isinstance would import lazy modules.
-    found = [one for one in gc.get_objects() if issubclass(type(one), module.Accelerator)]
+    found = [obj for obj in tracked_objects() if issubclass(type(obj), module.Accelerator)]
     registered = {**protected.modules, **protected.optimizers}
 
     def prepared_names(accelerator: Any) -> list[str]:

@@ -9,7 +9,6 @@ to a limit. A result that is left out is a problem, unless it is model state or 
 
 from __future__ import annotations
 
-import gc
 import hashlib
 import json
 import os
@@ -28,6 +27,7 @@ from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
 from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.tensors.tensor_bytes import host_bytes
 
 SMALL_BYTES = 4 << 10  # flags, counts and sizes, which bulk data must not displace
@@ -261,7 +261,7 @@ def _is_plain(tensor: torch.Tensor) -> bool:
 
 def _parameter_storages() -> set[int]:
     """Return the identities of all parameters' storages. Scripts broadcast them through aliases such as `.data`."""
-    parameters = (found for found in gc.get_objects() if type(found) is torch.nn.Parameter)
+    parameters = (found for found in tracked_objects() if type(found) is torch.nn.Parameter)
     return {parameter.untyped_storage()._cdata for parameter in parameters if _is_plain(parameter)}
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import gc
 import io
 import logging
 import os
@@ -20,6 +19,7 @@ from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.session.recovery_steps import report_inexact
 from keepstep.worker.session.session import Session
 
@@ -180,7 +180,7 @@ def _open_for_appending() -> Iterator[tuple[Any, str]]:
     if not appended:
         return
     layers = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
-    opened: list[Any] = [found for found in gc.get_objects() if type(found) in layers]
+    opened: list[Any] = [found for found in tracked_objects() if type(found) in layers]
     for file in sorted(opened, key=lambda file: layers.index(type(file))):
         with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or in memory
             if (name := appended.pop(file.fileno(), None)) is not None:

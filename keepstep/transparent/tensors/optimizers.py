@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from keepstep.transparent.tensors.traits import grouped_parameters, parameters_of
+from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
 _MAX_NESTED = 4096  # a longer container is searched for inner optimizers only if it starts with one
@@ -301,4 +302,4 @@ def _all_optimizers() -> list[Optimizer]:
     classes: list[type] = [Optimizer]
     for known in classes:
         classes += known.__subclasses__()
-    return [one for one in gc.get_referrers(*classes) if issubclass(type(one), Optimizer)]
+    return instances_of(*classes)

@@ -7,7 +7,6 @@ small models, and tensors whose writes recur or cannot be intercepted, are copie
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Collection
 from typing import Any
 
@@ -17,6 +16,7 @@ from torch import Tensor, nn
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage
 from keepstep.transparent.tensors.memory import Reading
+from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import in_memory_order
 
@@ -256,9 +256,8 @@ class Retention:
         """Look for the script's own backups, as when it has swapped in averaged weights for an evaluation."""
         sizes = {region.data.numel() for region in regions}
         candidates = []
-        # Unlike get_objects(), this cannot pick up a tuple that the training thread is still building.
-        for tensor in gc.get_referrers(Tensor, nn.Parameter):
-            if type(tensor) in (Tensor, nn.Parameter) and has_storage(tensor) and tensor.nbytes in sizes:
+        for tensor in instances_of(Tensor, nn.Parameter):
+            if has_storage(tensor) and tensor.nbytes in sizes:
                 dense, storage = in_memory_order(tensor.detach()), tensor.untyped_storage()
                 complete = dense.storage_offset() * dense.element_size() + dense.nbytes <= storage.nbytes()
                 if dense.is_contiguous() and complete and id(storage) not in layout.by_storage:

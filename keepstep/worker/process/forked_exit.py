@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from keepstep.worker.process.exit_status import write_status
+from keepstep.worker.process.heap import tracked_objects
 
 _WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
@@ -63,7 +64,7 @@ def _exit_code(end: SystemExit) -> int:
 def flush_open_files() -> None:
     """Flush every buffered file of this process."""
     # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
-    _flush([obj for obj in gc.get_objects() if type(obj) in _WRITERS])
+    _flush([obj for obj in tracked_objects() if type(obj) in _WRITERS])
 
 
 def _flush(files: Iterable[Any]) -> None:

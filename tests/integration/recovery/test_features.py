@@ -52,12 +52,13 @@ FEATURES = {
     "hsdp-accumulation-clip-autocast": Feature(
         arguments=(
             *("--parallel", "hsdp", "--depth", "2", "--accumulate", "2", "--clip", "--autocast"),
-            *("--epochs", "9", "--protect", "optimizer"),
+            *("--epochs", "9", "--protect", "optimizer", "--gc-freeze"),
         ),
         ranks=6,
         until=18,
         scenarios=(BACKWARD, AFTER_GATE, SOURCE),
     ),
+    "ddp-gc-freeze": Feature(arguments=("--parallel", "ddp", "--gc-freeze")),
     # The script does not unscale the gradients. The fused optimizer does, after the commit barrier.
     "hsdp-scaler-batchnorm-dropout": Feature(
         arguments=("--parallel", "hsdp", "--depth", "2", "--scaler", "--overflow", "--norm"),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import os
 import sys
 import time
+import traceback
 from collections import OrderedDict
 from functools import partial
 from pathlib import Path
@@ -132,7 +134,8 @@ def pause(permit: Path, step: int, limit_s: float = 120.0) -> None:
 
 def log_heap_scan(event: str, arguments: object) -> None:
     if event == "gc.get_objects":
-        print("heap scan in", sys._getframe(1).f_globals["__name__"], file=sys.stderr)
+        modules = (frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(sys._getframe(1)))
+        print("heap scan in", next(name for name in modules if not name.endswith(".heap")), file=sys.stderr)
 
 
 def main() -> None:
@@ -175,6 +178,7 @@ def main() -> None:
     parser.add_argument("--static", action="store_true", help="DDP with static_graph=True")
     parser.add_argument("--counters", action="store_true")
     parser.add_argument("--in-place", type=int, help="modify batches in place from this step on")
+    parser.add_argument("--gc-freeze", action="store_true", help="call gc.freeze() after the setup")
     parser.add_argument("--no-loader", action="store_true")
     parser.add_argument("--step-s", type=float, default=0.0)
     parser.add_argument(
@@ -232,6 +236,8 @@ def main() -> None:
         sampler = DistributedSampler(data, num_replicas=run.world_size, rank=run.rank, shuffle=True)
         loader = DataLoader(data, arguments.batch, sampler=sampler, num_workers=arguments.workers)
         steps = run.steps(loader, epochs=arguments.epochs, until=arguments.until)
+    if arguments.gc_freeze:
+        gc.freeze()
 
     def compute(samples: torch.Tensor, number: int, last: bool) -> torch.Tensor:
         """Run forward and backward. The last micro-batch also prepares the gradients for the update."""

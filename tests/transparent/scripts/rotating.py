@@ -1,10 +1,12 @@
 """Rotates checkpoints in the usual ways and appends to logs, with a place to be killed after each operation.
 
+--gc-freeze: call gc.freeze() after the setup.
 --memmap: also count the steps in a writable memory map.
 --raises: fail if the code after a save runs twice.
 """
 
 import contextlib
+import gc
 import glob
 import json
 import logging
@@ -72,6 +74,8 @@ model = nn.parallel.DistributedDataParallel(nn.Linear(8, 8))
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 torch.manual_seed(1 + rank)
 kept = []
+if "--gc-freeze" in sys.argv:
+    gc.freeze()
 for step in range(STEPS):
     loss = model(torch.randn(4, 8)).square().mean()
     loss.backward()

@@ -11,6 +11,7 @@ from torch import nn
 from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.transparent.tensors import NoReplica, interception, memory, retention
+from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.session import spare_check
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers
@@ -148,7 +149,7 @@ def test_copies_that_do_not_fit_change_the_status_until_they_do(monkeypatch, tmp
 def test_steps_leave_no_cyclic_garbage(script):
     job = Job(script, WIDTH)
     job.train(4)
-    gc.freeze()
+    freeze_inherited()
     gc.disable()
     try:
         job.train(12)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 from collections.abc import Mapping, Sequence
 from contextlib import contextmanager
@@ -25,6 +24,7 @@ from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.parallel.rerank import Reranker
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.groups.status import ScriptPlace
+from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.tensors import fingerprint, wrappers
 from keepstep.worker.tensors.shard import _sharded_dims, _spec_of, describe, shard_identity
 from tests.support.work import lines_run
@@ -74,7 +74,7 @@ def in_child(function, *arguments):
     here, there = context.Pipe(duplex=False)
 
     def answer():
-        gc.freeze()  # hides the meshes that earlier tests left in the parent from the scan of the heap
+        freeze_inherited()  # hides the meshes that earlier tests left in the parent from the scan of the heap
         try:
             there.send((function(*arguments), None))
         except Exception as error:
