@@ -17,6 +17,7 @@ from keepstep.config.settings import resolve
 from keepstep.config.srun import rendezvous, sweep
 from keepstep.config.srun.layout import binding_warning, has_endpoint, is_manual, layout
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_USAGE
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.platforms.slurm.allocation import (
     SlurmStep,
@@ -101,13 +102,13 @@ def options_in_step(
     if has_token:
         endpoint = None if has_endpoint(explicit) else Endpoint(node_address(step.nodes[0]), port)
         options = finish(endpoint, environ)
-        with _ending_step_on_error(step, options):
+        with _ending_step_on_error(step, options, notify):
             yield options
         return
     # Check the options first, so that a mistake ends every node instead of leaving some waiting.
     checked = finish(Endpoint("127.0.0.1", port), {**environ, TOKEN_VARIABLE: new_token()})
     with (
-        _ending_step_on_error(step, checked),
+        _ending_step_on_error(step, checked, notify),
         _invitation(step, checked, settings, folders, notify) as invitation,
     ):
         environ[TOKEN_VARIABLE] = invitation.token  # the resolver removes it again
@@ -117,14 +118,18 @@ def options_in_step(
 
 
 @contextlib.contextmanager
-def _ending_step_on_error(step: SlurmStep, options: RunOptions) -> Iterator[None]:
+def _ending_step_on_error(
+    step: SlurmStep, options: RunOptions, notify: Callable[[str], None]
+) -> Iterator[None]:
     """If the controller cannot start, keep the other nodes from waiting for it until --join-timeout."""
     try:
         yield
-    except UsageError:
-        if step.is_task and not options.joins:
-            terminate_other_tasks(step)
-        raise
+    except UsageError as error:
+        if not step.is_task or options.joins:
+            raise
+        notify(str(error))  # first, because srun may drop the output of a cancelled step
+        terminate_other_tasks(step)
+        raise SystemExit(EXIT_USAGE) from None
 
 
 @contextlib.contextmanager

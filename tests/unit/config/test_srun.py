@@ -199,3 +199,11 @@ def test_tasks_that_cannot_compare_their_commands_warn(tmp_path: Path, monkeypat
     assert "warning: 2 of the step's tasks did not" in capsys.readouterr().out
     assert not is_sweep(Path(__file__), 0, "train")
     assert "warning: cannot compare" in capsys.readouterr().out
+
+
+def test_start_error_is_printed_before_the_step_is_cancelled(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("keepstep.config.srun.options.terminate_other_tasks", lambda step: print("cancelled"))
+    variables = {"KEEPSTEP_TOKEN": TOKEN, "SLURM_TASK_PID": str(os.getpid())}
+    with pytest.raises(SystemExit, match="2"), launcher(tmp_path, {}, variables):
+        raise UsageError("cannot start")
+    assert capsys.readouterr().out.splitlines() == ["cannot start", "cancelled"]
