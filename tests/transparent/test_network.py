@@ -17,7 +17,10 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 def test_tensors_come_from_several_replicas_of_which_one_may_die(tmp_path: Path) -> None:
     job = JobDescription(SCRIPT, ["transparent", "cpu", "1500"], ranks=3, nodes=3)
     baseline = run_baseline(tmp_path / "baseline", dataclasses.replace(job, nodes=1, spares=0))
-    faults = ["rank=1,step=4,at=backward", "rank=0,step=9,at=backward", "rank=2,step=9,at=transfer_source"]
+    # Rank 0 is an extra source at step 4, and rank 1 the preferred one at step 9. Each dies once it has sent data.
+    # Without a fault nothing proves that a source is used, because a faster one may take over all its work.
+    faults = ["rank=1,step=4,at=backward", "rank=0,step=4,at=transfer_source"]
+    faults += ["rank=0,step=9,at=backward", "rank=1,step=9,at=transfer_source"]
     job = dataclasses.replace(job, environment={"KEEPSTEP_FAULTS": json.dumps(faults)})
     (markers := tmp_path / "faults").mkdir()
     for node in range(job.nodes + job.spares):  # otherwise each node would inject every fault
@@ -25,12 +28,10 @@ def test_tensors_come_from_several_replicas_of_which_one_may_die(tmp_path: Path)
         (run_dir / "faults").symlink_to(markers)
     outcome = run_protected(tmp_path / "protected", job)
     assert_continues(baseline, outcome)
-    first, second = outcome.incidents
-    assert [victim["rank"] for victim in second["victims"]] == [0, 2]
+    assert [victim["rank"] for found in outcome.incidents for victim in found["victims"]] == [1, 0, 0, 1]
     assert all(
         "inexact_reason" not in incident and not incident["steps_lost"] for incident in outcome.incidents
     )
-    assert [sorted(member["sources"]) for member in first["members"] if member.get("sources")] == [[0, 2]]
 
 
 def test_stuck_commit_barrier_is_retried(tmp_path: Path) -> None:
