@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 
 from tests.support import lanes
 
+FAILURE_CHARS = 800  # the end of a failure's report has its assertion
 SLOW_S = 0.5
 SLOW_FUNCTION_FACTOR = 5  # a function with many quick cases is slow if they take this many times SLOW_S
 HEADING = (
@@ -23,15 +24,15 @@ class Result:
     nodeid: str
     lane: str
     duration_s: float
-    failed: bool = False
+    failure: str | None = None
 
 
 def read_results(suite: ElementTree.Element) -> Iterator[Result]:
     for case in suite.iter("testcase"):
         values = {one.get("name"): one.get("value", "") for one in case.iter("property")}  # see conftest.py
         nodeid = values.get("nodeid") or f"{case.get('classname')}::{case.get('name')}"
-        failed = any(child.tag in ("failure", "error") for child in case)
-        yield Result(nodeid, values.get("lane", ""), float(case.get("time", 0)), failed)
+        failure = next((child.text or "" for child in case if child.tag in ("failure", "error")), None)
+        yield Result(nodeid, values.get("lane", ""), float(case.get("time", 0)), failure)
 
 
 def find_slow(results: Iterable[Result], slow_s: float) -> set[str]:
@@ -86,7 +87,7 @@ def main() -> None:
             print(f"{file.stem}: {float(suite.get('time', 0)):.0f} s elapsed, {counts}")
             for result in read_results(suite):
                 lane = file.stem if file.stem.startswith("python") else result.lane or file.stem
-                latest[lane, result.nodeid] = Result(result.nodeid, lane, result.duration_s, result.failed)
+                latest[lane, result.nodeid] = Result(result.nodeid, lane, result.duration_s, result.failure)
     by_lane: dict[str, Counter[str]] = defaultdict(Counter)
     for result in latest.values():
         by_lane[result.lane][result.nodeid.partition("::")[0]] += result.duration_s
@@ -95,8 +96,8 @@ def main() -> None:
         for path, duration_s in files.most_common(args.top):
             print(f"{duration_s:7.0f} s  {path}")
     for result in latest.values():
-        if result.failed:
-            print(f"FAILED in {result.lane}: {result.nodeid}")
+        if result.failure is not None:
+            print(f"FAILED in {result.lane}: {result.nodeid}\n{result.failure[-FAILURE_CHARS:]}")
     if args.update:
         update_slow_list(latest.values(), args.slow)
 
