@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 
 
 AGENT_END_TIMEOUT_S = 20.0
+PUBLISH_RETRY_S = 2.0
 STATUS_SLEEP_FACTOR = 200  # after building a status, sleep at least this many times as long as that took
 
 
@@ -239,31 +240,8 @@ class _Job:
         dashboard = OnDemandDashboard(self._run_dir, log_line)
         with handling_signals({*STOP_SIGNALS, *self._options.signals}, self._on_stop_signal):
             server.start()
-            try:
-                self._run_dir.publish_address(
-                    server.url,
-                    job,
-                    self.controller.token,
-                    read_token(self.controller.token),
-                    options.trust.tls,
-                    named=options.failover_state is None,
-                )
-                if options.workers_may_outlive:
-                    argv = [*sys.argv[:2], *options.inferred_flags, *sys.argv[2:]]
-                    again = build_restart_command(argv, options.script, self._run_dir.path, os.environ)
-                    has_ranks = options.node is not None
-                    resume.save_job_file(
-                        self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=has_ranks
-                    )
-            except OSError as error:
-                log_line(
-                    "cannot save the job's address, so keepstep status and a restarted controller will "
-                    f"not find it: {error}",
-                    "warning",
-                )
-            else:
-                if options.telemetry.dashboard is not None:
-                    dashboard.start(options.telemetry.dashboard, view_token(self.controller.token, job))
+            publishing = asyncio.create_task(self._publish(server.url, dashboard), name="publish")
+            await asyncio.sleep(0)  # the first attempt precedes the first ledger entry
             if options.slurm_borrow is not None:
                 backend = slurm_backend(options, self._run_dir, server.url, job)
                 self.controller.preemption = PreemptionRunner(backend, self.controller.report)
@@ -287,6 +265,7 @@ class _Job:
                 with short_gc_pauses():
                     code = await self.controller.run()
             finally:
+                publishing.cancel()
                 status_task.cancel()
                 heads_task.cancel()
                 contact_task.cancel()
@@ -303,6 +282,41 @@ class _Job:
         heads.seal()
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code
+
+    async def _publish(self, url: str, dashboard: OnDemandDashboard) -> None:
+        """Save the job's address as soon as the disk allows it. Then start the dashboard, which reads it."""
+        if error := self._save_address(url):
+            self.terminal.log_line(
+                "cannot save the job's address, so keepstep status and a restarted controller will "
+                f"not find it until the run directory is writable: {error}",
+                "warning",
+            )
+            while error:
+                await asyncio.sleep(PUBLISH_RETRY_S)
+                error = self._save_address(url)
+            self.terminal.log_line("the job's address has been saved")
+        if (endpoint := self._options.telemetry.dashboard) is not None:
+            dashboard.start(endpoint, view_token(self.controller.token, self.controller.spec.job))
+
+    def _save_address(self, url: str) -> OSError | None:
+        options, spec, token = self._options, self.controller.spec, self.controller.token
+        try:
+            self._run_dir.publish_address(
+                url,
+                spec.job,
+                token,
+                read_token(token),
+                options.trust.tls,
+                named=options.failover_state is None,
+            )
+            if options.workers_may_outlive:
+                argv = [*sys.argv[:2], *options.inferred_flags, *sys.argv[2:]]
+                again = build_restart_command(argv, options.script, self._run_dir.path, os.environ)
+                has_ranks = options.node is not None
+                resume.save_job_file(self._run_dir, spec, *self._bound, again, ranks_beside=has_ranks)
+        except OSError as error:
+            return error
+        return None
 
     def _token_hint(self) -> str:
         """Return the token file to show in the join command."""

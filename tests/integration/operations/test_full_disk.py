@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,7 +10,8 @@ import pytest
 from keepstep.ledger.incidents import read_incidents
 from tests.integration.jobs import run_job
 from tests.integration.launched import LONG, TWO_AND_A_SPARE, FakeWorkerJob, assert_cleaned_up
-from tests.support.disks import tiny_disk
+from tests.support.cluster import Cluster
+from tests.support.disks import fill, tiny_disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
@@ -85,11 +84,7 @@ def test_ledger_write_failure_is_logged_and_training_continues(
     for log in logs:  # allocate a page for each log, because a script that cannot print exits
         with log.open("ab") as file:
             file.write(b"\n")
-    filler = os.open(tiny_run_dir / "filler", os.O_WRONLY | os.O_CREAT)
-    with contextlib.suppress(OSError):
-        while True:
-            os.write(filler, bytes(4096))
-    os.close(filler)
+    fill(tiny_run_dir)
     # Already allocated pages may still fit a ledger entry or two.
     for victim in (1, 2):
         job.until(job.training)
@@ -101,3 +96,18 @@ def test_ledger_write_failure_is_logged_and_training_continues(
     assert job.end() == 0
     assert "cannot write the ledger" in job.output and "training continues" in job.output
     assert_cleaned_up(job)
+
+
+def test_controller_restarted_on_a_full_disk_is_found_once_there_is_room(tmp_path):
+    (tmp_path / "controller").mkdir()
+    with tiny_disk(tmp_path / "controller/run", "3m") as disk, Cluster(tmp_path, [__file__]) as job:
+        job.wait_until(job.run.job_file.exists, 60, "the job file")
+        job.controller.process.kill()
+        job.controller.process.wait()
+        free = fill(disk)
+        job.restart_controller()
+        job.wait_until(lambda: "cannot save the job's address" in job.controller.output, 60, "the warning")
+        assert job.address() is None
+        free()
+        job.wait_until(job.address, 30, "the address")
+        assert job.status()["job"] == job.job
