@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import shutil
 import signal
@@ -17,13 +16,14 @@ from keepstep.ledger.rundir import RunDirectory
 from tests.chaos.campaign.plan import Fault, JobPlan
 from tests.integration.nodes import NETWORK, network
 from tests.support.cluster import Cluster, Node
-from tests.support.disks import tiny_disk
+from tests.support.disks import fill, tiny_disk
+from tests.support.lanes import ROOT
 from tests.support.network import Network
 
 SCRIPTS = Path(__file__).parent / "scripts"
 SPARES = 2
 OPERATOR = "op"  # the host from which the controller is queried
-OPTIONS = ("--takeover-timeout", "4", "--max-restarts", "1000", "--checkpoint-every", "5s")
+OPTIONS = ("--takeover-timeout=4", "--max-restarts=1000", "--checkpoint-every=5s", "--drill-interval=15s")
 
 Repair = Callable[[], None]
 
@@ -46,7 +46,8 @@ class Site:
                 ranks_per_node=1,
                 spares=SPARES,
                 options=(*OPTIONS, "--checkpoint-dir", str(self._checkpoints)),
-                environment=NETWORK,
+                # Drills are not forked, and import the modules that ranks inherit from the prefork server.
+                environment={**NETWORK, "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ["PYTHONPATH"]])},
                 **place,
             )
         )
@@ -113,7 +114,7 @@ class Site:
         if "controller" in fault.kind:
             return self._kill_controller(restart=fault.kind == "restart controller")
         if fault.kind == "fill checkpoint disk":
-            return None, _fill(self._checkpoints)
+            return None, fill(self._checkpoints)
         row = next((row for row in status["workers"] if row["rank"] == fault.rank), None)
         name = row and (self._mirror_node(fault.rank) if fault.kind == "lose mirror" else row["node"])
         if (node := self.live.get(name)) is None:
@@ -134,7 +135,7 @@ class Site:
                 node.agent.process.wait()
                 return lambda: name in self.live and node.start(), None
             case "fill node disk":
-                return None, _fill(node.run_dir)
+                return None, fill(node.run_dir)
             case "kill node":
                 self._power_off(node)
                 return None, None
@@ -207,15 +208,3 @@ def _resume(processes: list[psutil.Process]) -> None:
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.resume()
-
-
-def _fill(disk: Path) -> Repair:
-    ballast = disk / "ballast"
-    with ballast.open("ab", buffering=0) as file:
-        try:
-            while True:
-                file.write(bytes(1 << 20))
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-    return lambda: ballast.unlink(missing_ok=True)

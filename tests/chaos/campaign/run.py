@@ -2,6 +2,7 @@
 
 A job passes if it never hangs, exits with code 0 and leaves no process. Every state that a rank reached must equal
 the baseline's, unless an incident was reported as inexact. A single fault must also be exact and lose no step.
+In transparent mode, no census or drill may fail, and the job must end verified.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ class Campaign:
             self._settle()
             for one in self._plan.rounds:
                 self._play(one)
+            if self._plan.mode == "transparent":
+                self._until(lambda: _check_verification(self._status()).get("verified"), "a drill to pass")
             self._finish()
             incidents = read_incidents(self._site.controller_dir().path)
         self._compare(incidents)
@@ -133,6 +136,7 @@ class Campaign:
         def healthy() -> bool:
             if (status := self._status()) is None:
                 return False
+            _check_verification(status)
             self._site.replace_lost_nodes()
             ready = [row for row in status["workers"] if row["rank"] is None and row["state"] != "starting"]
             return (
@@ -188,6 +192,13 @@ class Campaign:
 def _recovering(status, known: int):
     """Return the status once a new incident has a generation, so that a fault at the rank hits its replacement."""
     return status if status and status["incidents"] > known and status["incident"]["generations"] else None
+
+
+def _check_verification(status):
+    """Return the state of the census and the drills, and assert that none has failed."""
+    found = (status or {}).get("verification") or {}
+    assert "failed" not in (found.get("census"), found.get("drill")), found["reason"]
+    return found
 
 
 def _is_inexact(incident) -> bool:
