@@ -106,6 +106,8 @@ class Replicator:
         self._local_nodes: set[str] = set()  # nodes on the controller's machine
         self._ineligible: dict[str, tuple[float, str]] = {}  # until when a node cannot be a follower, and why
         self._up_to_date_s: dict[str, float] = {}  # when each follower was last up to date, or was added
+        # A restarted agent cannot vote until it is sent the voters again, even if its ledger is up to date.
+        self._rejoined: set[str] = set()
         self._recent: deque[LedgerEntry] = deque(maxlen=CACHED_ENTRIES)
         self._ledger_id = ""
         self._changed = asyncio.Condition()
@@ -136,6 +138,7 @@ class Replicator:
         place = tuple(hello.labels.get(key, "") for key in ("zone", "rack"))
         self._nodes[hello.node] = CandidateNode(peer=hello.peer, place=place)
         self._ineligible.pop(hello.node, None)
+        self._rejoined.add(hello.node)
 
     def announced(self, generation: Generation, places: Mapping[int, tuple[str, int]]) -> None:
         """Record which nodes run ranks. `places` maps each worker to its node and slot."""
@@ -315,8 +318,12 @@ class Replicator:
         after, quorum = self._ledger.tip[0], self.quorum
         kit: Mapping[str, Any] | None = self._succession.kit
         self._ledger_id = self._ledger_id or (await self._entries_after(1))[1]
+        knows_voters = False
         while self._connected(name) and not quorum.superseded:
-            if quorum.held.get(name, -1) >= self._ledger.tip[0]:
+            if name in self._rejoined:
+                self._rejoined.remove(name)
+                knows_voters, kit = False, self._succession.kit
+            if knows_voters and quorum.held.get(name, -1) >= self._ledger.tip[0]:
                 self._up_to_date_s[name] = time.monotonic()
                 async with self._changed:
                     await self._change_within(POLL_S)
@@ -348,6 +355,7 @@ class Replicator:
                     return
                 await asyncio.sleep(RETRY_S)
                 continue
+            knows_voters = reply.ok and request.whole
             async with self._changed:
                 quorum.answered(name, request, reply)
                 self._changed.notify_all()

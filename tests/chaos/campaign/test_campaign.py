@@ -36,6 +36,19 @@ def test_combined_faults_end_with_the_baselines_result(plan, tmp_path):
     assert totals["incidents"] >= len(plan.rounds) and totals["identical"] == 1, totals
 
 
+@pytest.mark.chaos
+@pytest.mark.usefixtures("prefork")
+@pytest.mark.timeout(900)
+def test_failover_needs_the_vote_of_an_agent_that_was_restarted(tmp_path):
+    rounds = (
+        Round("single", (Fault("restart agent", 1),), 0.0),
+        Round("pair", (Fault("restart agent", 0), Fault("lose controller", 0)), 0.0),
+    )
+    totals = Counter()
+    Campaign(JobPlan("aware", "ddp", rounds), tmp_path / "job", totals, print).run()
+    assert totals["identical"] == 1 and not totals["steps_lost"], totals
+
+
 def test_plans_depend_on_the_seed_and_cover_every_combination():
     assert draw(5, 3, 10) == draw(5, 3, 10) != draw(6, 3, 10)
     plans = [draw(1, number, 10) for number in range(36)]

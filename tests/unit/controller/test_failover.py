@@ -146,6 +146,31 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
     run(work())
 
 
+@pytest.mark.parametrize("away_s", [0, 0.05])
+@pytest.mark.parametrize("keeps_ledger", [True, False])
+def test_restarted_follower_votes_again_without_a_new_entry(job, monkeypatch, away_s, keeps_ledger):
+    monkeypatch.setattr(module, "FOLLOWER_TIMEOUT_S", 60.0)
+
+    async def work():
+        async with job.running():
+            await wait_until_async(lambda: job.replicator.quorum.held["a"] == job.ledger.tip[0])
+            head, old = job.ledger.head, job.nodes["a"]
+            if away_s:
+                job.away = set(job.nodes)  # so that none can be replaced
+                await asyncio.sleep(away_s)
+                job.away = set()
+            saved = (replace(old.promise, seats=()), old.hashes) if keeps_ledger else ()
+            new = job.nodes["a"] = Follower("a", *saved)
+            job.replicator.on_agent_joined(
+                AgentHello(version=0, token="", node="a", slots=1, pid=-1, advertise="", peer="10.0.0.1:1"),
+                {},
+            )
+            await wait_until_async(lambda: new.is_voter)
+            assert new.hashes[-1] == head == job.ledger.head
+
+    run(work())
+
+
 def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) -> None:
     async def work() -> None:
         running = asyncio.create_task(job.replicator.run())
