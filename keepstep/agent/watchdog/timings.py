@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from keepstep.agent.workers.pool import WorkerProcess
-from keepstep.core.detection.stragglers import spread
+from keepstep.core.detection.stragglers import summarize_window
 from keepstep.core.events import ComputeTimed, HealthSeen
 
 INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0  # bounds of the report interval
@@ -45,7 +45,7 @@ class TimingReporter:
         times = worker.segment.computed_ns(min(MAX_STEPS, max(MIN_STEPS, min(wanted, sums.steps // 2))))
         if not any(times):
             return None  # GPU timings are not available yet
-        median_ns, scatter_ns = spread(times)
+        median_ns, scatter_ns = summarize_window(times)
         return ComputeTimed(
             rank=rank,
             slot=worker.slot,

@@ -19,6 +19,7 @@ MIN_RATIO = 1.03  # relative to the median of the other ranks
 MIN_EXCESS_S = 0.002  # per step; smaller differences are interpreter noise
 MIN_DEVIATIONS = 5.0  # required excess, in standard deviations across ranks
 MIN_STANDARD_ERRORS = 3.0  # required excess, in standard errors of its own median
+MEDIAN_ERROR = 1.2533  # the standard error of a median of n values, in units of sigma / sqrt(n)
 WINDOWS = 2
 STALE_S = 180.0  # older reports are discarded
 # How long job-wide statistics are cached: a minimum, and a time per rank. They take 15 ms for 16,384 ranks.
@@ -99,13 +100,24 @@ def spread(times: Sequence[float]) -> tuple[float, float]:
     return median, 1.4826 * statistics.median(abs(one - median) for one in times)
 
 
+def summarize_window(times: Sequence[float]) -> tuple[float, float]:
+    """Return the median of one rank's times, and a standard deviation from which its standard error follows.
+
+    If about half of the steps are cheap, the median jumps between cheap and costly ones, although the median absolute
+    deviation is small. The result therefore also covers the median's distribution-free lower confidence bound.
+    """
+    median, scatter = spread(times)
+    root = math.sqrt(len(times))
+    lower = sorted(times)[max(0, int((len(times) - MIN_STANDARD_ERRORS * root) / 2))]
+    return median, max(scatter, (median - lower) * root / (MIN_STANDARD_ERRORS * MEDIAN_ERROR))
+
+
 def _stale(slot: _Slot, now_s: float) -> bool:
     return now_s >= slot.reported_s + STALE_S
 
 
 def _is_slow(timed: ComputeTimed, median_s: float, scatter_s: float) -> bool:
-    # The standard error of a median of n values is 1.2533 sigma / sqrt(n).
-    error_s = 1.2533 * timed.scatter_s / math.sqrt(timed.window)
+    error_s = MEDIAN_ERROR * timed.scatter_s / math.sqrt(timed.window)
     excess_s = timed.compute_s - median_s
     return excess_s > max(
         (MIN_RATIO - 1) * median_s,

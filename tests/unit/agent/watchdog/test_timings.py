@@ -41,3 +41,12 @@ def test_spares_and_ranks_without_gpu_timings_are_not_reported(tmp_path: Path) -
         for _ in range(100):
             segment.count_step(spent_ns=60_000_000, computed_ns=1)
         assert TimingReporter("n0", lambda worker: None).report([worker], 10.0) is None
+
+
+def test_alternating_step_times_are_reported_as_uncertain(tmp_path):
+    with WorkerSegment.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
+        for step in range(42):
+            segment.count_step(spent_ns=400_000_000, computed_ns=300_000_000 if step % 2 else 100_000_000)
+        worker = SimpleNamespace(number=5, slot=1, segment=segment)
+        (timed,) = TimingReporter("n0", {5: 3}.get).report([worker], 10.0).timed
+    assert (timed.window, timed.compute_s) == (21, 0.3) and timed.scatter_s > 0.2

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from keepstep.core.detection.stragglers import STALE_S, Stragglers, spread
+from keepstep.core.detection.stragglers import STALE_S, Stragglers, summarize_window
 from keepstep.core.events import ComputeTimed, SignalSeen
 
 WINDOW, STEP_S = 100, 0.1
@@ -40,7 +40,7 @@ class Fleet:
             * self.random.choices((1, 3), (99, 1))[0]
             for each in common
         ]
-        median_s, scatter_s = spread(times)
+        median_s, scatter_s = summarize_window(times)
         return ComputeTimed(
             rank=rank,
             slot=rank % 4,
@@ -74,6 +74,40 @@ def test_only_the_slow_rank_is_reported(ranks: int, slow: float, found: float) -
 )
 def test_noise_causes_no_false_positives(ranks: int, noise: float, seeds: int) -> None:
     assert not any(flagged(Fleet(ranks, seed, noise), {}) for seed in range(seeds))
+
+
+def flagged_with_costly_steps(is_costly, window, seed, slowdown=0.0):
+    """Return the slow ranks of three, whose steps take 0.1 or 0.3 s, and whose windows end at different steps."""
+    detector, choice, found = Stragglers(), random.Random(seed), set()
+    for number in range(1, 11):
+        for rank in range(3):
+            end = number * (window + 8) + choice.randrange(8)
+            factor = 1 + slowdown * (rank == 1)
+            times = [
+                (0.3 if is_costly(step, choice) else 0.1) * factor * choice.lognormvariate(0, 0.02)
+                for step in range(end - window, end)
+            ]
+            median_s, scatter_s = summarize_window(times)
+            timed = ComputeTimed(
+                rank=rank, slot=0, steps=end, window=window, compute_s=median_s, scatter_s=scatter_s
+            )
+            if any(sent.severity != "info" for sent in detector.compare(f"n{rank}", [timed], number)):
+                found.add(rank)
+    return found
+
+
+@pytest.mark.parametrize("window", [21, 100])
+@pytest.mark.parametrize(
+    "is_costly",
+    [lambda step, _: step % 2, lambda step, _: step % 6 < 3, lambda _, choice: choice.random() < 0.5],
+    ids=["alternating", "in threes", "random"],
+)
+def test_a_mix_of_cheap_and_costly_steps_causes_no_false_positives(is_costly, window):
+    assert not any(flagged_with_costly_steps(is_costly, window, seed) for seed in range(20))
+
+
+def test_slow_rank_is_found_although_every_fourth_step_is_costly():
+    assert flagged_with_costly_steps(lambda step, _: step % 4 == 0, 21, 0, slowdown=0.15) == {1}
 
 
 def test_two_consecutive_slow_windows_are_required() -> None:
