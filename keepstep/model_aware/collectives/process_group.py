@@ -43,7 +43,12 @@ from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, 
 from keepstep.worker.groups import c10d_compat, fake_collectives
 from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
-from keepstep.worker.groups.forwarding import BACKEND_NAME, IN_LOADER_WORKER, ForwardingGroup
+from keepstep.worker.groups.forwarding import (
+    BACKEND_NAME,
+    IN_LOADER_WORKER,
+    ForwardingGroup,
+    register_backend,
+)
 from keepstep.worker.groups.p2p import wrap_p2p
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
@@ -343,7 +348,7 @@ def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> No
         registry.add(group)
         return group
 
-    dist.Backend.register_backend(BACKEND_NAME, create, extended_api=True, devices=devices)
+    register_backend(create, devices)
     _make_every_group_elastic()
     c10d_compat.install(ElasticGroup)
 

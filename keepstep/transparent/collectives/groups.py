@@ -17,7 +17,7 @@ import torch.distributed.distributed_c10d as c10d
 
 from keepstep.transparent.collectives import channels
 from keepstep.worker.groups import c10d_compat
-from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup, register_backend
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.process.patching import replace_function
 
@@ -203,12 +203,7 @@ def replace_backends(
                 group.barrier(eager).wait()  # creates the communicator, as `device_id` asks
         return group, store
 
-    dist.Backend.register_backend(
-        BACKEND_NAME,
-        lambda options, pg_options=None: create(options, pg_options, uses_nccl),
-        extended_api=True,
-        devices=["cpu", "cuda"],
-    )
+    register_backend(lambda options, pg_options=None: create(options, pg_options, uses_nccl), ["cpu", "cuda"])
     c10d._new_process_group_helper = new_process_group  # type: ignore[assignment]
     c10d_compat.install(LoggedGroup)
 

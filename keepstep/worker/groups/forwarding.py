@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
 
 from keepstep.worker.groups import c10d_compat, fake_collectives
 
@@ -20,6 +21,13 @@ IN_LOADER_WORKER = (
 BACKEND_NAME = "keepstep"
 _WITH_SPLIT_SIZES = frozenset({"all_to_all_single", "alltoall_base"})
 _ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
+
+
+def register_backend(create: Callable[..., ForwardingGroup], devices: list[str]) -> None:
+    """Make PyTorch build the groups of BACKEND_NAME with `create(options, pg_options)`."""
+    dist.Backend.register_backend(BACKEND_NAME, create, extended_api=True, devices=devices)
+    # PyTorch attaches its flight recorder to the groups of all other backends, which fails without a native backend.
+    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(BACKEND_NAME)
 
 
 class ForwardingGroup(dist.ProcessGroup):
