@@ -17,7 +17,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import typer
+import click
 from prometheus_client.core import Metric
 
 from keepstep.agent.metrics import NodeMetrics
@@ -65,7 +65,7 @@ def commands() -> str:
 
 def command_sections(title: str, command: Any) -> list[str]:
     """Return the paragraphs that describe a command and its subcommands."""
-    context = typer.Context(command, info_name=title)
+    context = click.Context(command, info_name=title)
     sections = [f"### {title}", f"```text\n{title} {' '.join(command.collect_usage_pieces(context))}\n```"]
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         preformatted = paragraph.startswith("\b")

@@ -6,14 +6,16 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
+import click
+
+from keepstep.cli.declaration import Option
 
 if TYPE_CHECKING:
     from keepstep.client.job import Job
 
-Run = Annotated[str | None, typer.Option("--run", metavar="DIR", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)]  # fmt: skip
-Join = Annotated[str | None, typer.Option("--join", metavar="URL", help="Address of the job's controller. Use it instead of a run directory, from any machine.", show_default=False)]  # fmt: skip
-TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", help="Token file for --join. The job's token.read file gives read-only access.", show_default=False)]  # fmt: skip
+Run = Annotated[str | None, Option("--run", metavar="DIR", help="Run directory of the job. [default: the newest in keepstep-runs]")]  # fmt: skip
+Join = Annotated[str | None, Option("--join", metavar="URL", help="Address of the job's controller. Use it instead of a run directory, from any machine.")]  # fmt: skip
+TokenFile = Annotated[str | None, Option("--token-file", metavar="FILE", help="Token file for --join. The job's token.read file gives read-only access.")]  # fmt: skip
 
 
 def find_job(
@@ -48,7 +50,7 @@ def find_job(
     return RemoteJob(Address(url=url, token=trust.token, pid=0, job="", tls=trust.tls))
 
 
-def find_subcommand_job(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
+def find_subcommand_job(ctx: click.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
     """Return a subcommand's job. The options may follow the subcommand, or precede it (in `ctx.obj`)."""
     before = ctx.obj
     return find_job(None, run or before[0], join or before[1], token_file or before[2])

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from typer.core import TyperCommand, TyperOption
+import click
 
+from keepstep.cli.declaration import CliCommand
 from keepstep.config.settings import (
     ALL_COMMANDS,
     ARGUMENTS_ONLY,
@@ -117,16 +118,18 @@ _EPILOG = (
 )
 
 
-class ScriptCommand(TyperCommand):
+class ScriptCommand(CliCommand):
     """A command that ends with SCRIPT [ARGS]. The script gets the same `args` as under torchrun."""
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+    allow_interspersed_args = False  # arguments after SCRIPT go to the script
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         rest: list[str] = super().parse_args(ctx, list(args))
         passed = list(ctx.params.get("args") or ())
         # torchrun drops one `--` next to the script: the one before it, or else the one after it.
         before_script = args[: len(args) - len(passed) - 1]
         if passed[:1] == ["--"] and before_script[-1:] != ["--"] and not ctx.allow_interspersed_args:
-            ctx.params["args"] = tuple(passed[1:])
+            ctx.params["args"] = passed[1:]
         return rest
 
 
@@ -146,12 +149,12 @@ class LaunchCommand(ScriptCommand):
     def accepted_flags(self, name: str) -> Sequence[Flag]:
         return [flag for flag in FLAGS if name in flag.commands]
 
-    def invoke(self, ctx: Any) -> Any:
+    def invoke(self, ctx: click.Context) -> Any:
         values = {flag.key: ctx.params.pop(flag.key) for flag, _ in self._options}
         ctx.obj = {key: str(value) for key, value in values.items() if value not in (None, False)}
         return super().invoke(ctx)
 
-    def format_options(self, ctx: Any, formatter: Any) -> None:
+    def help_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
         """List the flags by group, without their underscore spellings."""
         sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], **{one.value: [] for one in Group}}
         for flag, option in self._options:
@@ -161,24 +164,19 @@ class LaunchCommand(ScriptCommand):
         generated = {flag.key for flag, _ in self._options}
         for parameter in self.get_params(ctx):
             if parameter.name not in generated and (row := parameter.get_help_record(ctx)):
-                sections[Group.JOB.value if isinstance(parameter, TyperOption) else "Arguments"].append(row)
-        for title, rows in sections.items():
-            if rows:
-                with formatter.section(title):
-                    formatter.write_dl(rows)
+                sections[Group.JOB.value if isinstance(parameter, click.Option) else "Arguments"].append(row)
+        return sections
 
 
-def _option(flag: Flag, command: str) -> TyperOption:
+def _option(flag: Flag, command: str) -> click.Option:
     names = [*([flag.short] if flag.short else []), *_ALIASES.get((command, flag.name), []), f"--{flag.name}"]
     if command != "agent" and flag.key != flag.name:
         names.append(f"--{flag.key}")  # torchrun accepts underscores too
     default = f" [default: {flag.default_help}]" if flag.metavar and flag.default_help else ""
-    return TyperOption(
+    return click.Option(
         param_decls=[flag.key, *names],
-        is_flag=not flag.metavar,
-        default=None if flag.metavar else False,
+        is_flag=None if flag.metavar else True,  # False would make the value optional
         metavar=flag.metavar or None,
         help=flag.description + default,
         hidden=not flag.description,
-        show_default=False,
     )

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from keepstep.cli.declaration import Option
 from keepstep.errors import UsageError
 
 if TYPE_CHECKING:
@@ -15,15 +14,15 @@ if TYPE_CHECKING:
 MAX_DURATION_DAYS = 10_000_000
 
 # fmt: off
-Column = Annotated[list[str] | None, typer.Option("--column", metavar="FIELD=NAME", help="Trace: column that holds time, date, kind, cause, rank, node, gpu, repair or end. An empty NAME leaves the field out. Repeatable.", show_default=False)]
-Where = Annotated[list[str] | None, typer.Option("--where", metavar="NAME=VALUE", help="Trace: read only rows with this value in this column. Repeat it to allow more values or to test more columns.", show_default=False)]
-Kind = Annotated[list[str] | None, typer.Option("--kind", metavar="[CAUSE=]KIND", help="Trace: kind of the failures with this cause, or of all that have none. KIND is process, device, hang, link, node or bug. Repeatable.", show_default=False)]
-DateOrder = Annotated[str | None, typer.Option("--date-order", metavar="dmy|mdy|ymd", help="Trace: order of day, month and year in dates such as 01/02/2025. [default: the only order that fits]", show_default=False)]
-TimeUnit = Annotated[str | None, typer.Option("--time-unit", metavar="ms|s|min|h|d", help="Trace: unit of times that are plain numbers, counted from the start. [default: from the column's name and values]", show_default=False)]
-RepairUnit = Annotated[str | None, typer.Option("--repair-unit", metavar="ms|s|min|h|d", help="Trace: unit of repair times that are plain numbers. [default: from the column's name, or h]", show_default=False)]
-DecimalMark = Annotated[str | None, typer.Option("--decimal-mark", metavar="point|comma", help="Trace: decimal mark of numbers such as 1,234. [default: from the other numbers]", show_default=False)]
-Gpus = Annotated[int | None, typer.Option("--trace-gpus", min=1, max=10**9, metavar="N", help="Trace: number of GPUs that were observed. [default: from its ranks or nodes]", show_default=False)]
-Duration = Annotated[str | None, typer.Option("--trace-duration", metavar="TIME", help="Trace: how long they were observed. [default: until the last failure]", show_default=False)]
+Column = Annotated[list[str] | None, Option("--column", metavar="FIELD=NAME", help="Trace: column that holds time, date, kind, cause, rank, node, gpu, repair or end. An empty NAME leaves the field out. Repeatable.")]
+Where = Annotated[list[str] | None, Option("--where", metavar="NAME=VALUE", help="Trace: read only rows with this value in this column. Repeat it to allow more values or to test more columns.")]
+Kind = Annotated[list[str] | None, Option("--kind", metavar="[CAUSE=]KIND", help="Trace: kind of the failures with this cause, or of all that have none. KIND is process, device, hang, link, node or bug. Repeatable.")]
+DateOrder = Annotated[str | None, Option("--date-order", metavar="dmy|mdy|ymd", help="Trace: order of day, month and year in dates such as 01/02/2025. [default: the only order that fits]")]
+TimeUnit = Annotated[str | None, Option("--time-unit", metavar="ms|s|min|h|d", help="Trace: unit of times that are plain numbers, counted from the start. [default: from the column's name and values]")]
+RepairUnit = Annotated[str | None, Option("--repair-unit", metavar="ms|s|min|h|d", help="Trace: unit of repair times that are plain numbers. [default: from the column's name, or h]")]
+DecimalMark = Annotated[str | None, Option("--decimal-mark", metavar="point|comma", help="Trace: decimal mark of numbers such as 1,234. [default: from the other numbers]")]
+Gpus = Annotated[int | None, Option("--trace-gpus", min=1, max=10**9, metavar="N", help="Trace: number of GPUs that were observed. [default: from its ranks or nodes]")]
+Duration = Annotated[str | None, Option("--trace-duration", metavar="TIME", help="Trace: how long they were observed. [default: until the last failure]")]
 # fmt: on
 
 

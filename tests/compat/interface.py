@@ -25,7 +25,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import httpx
-from typer.main import get_command
 
 import keepstep
 from keepstep.cli import main
@@ -120,6 +119,14 @@ def topologies() -> Iterator[str]:
         yield from (f"topology {path}: {name} has {address}" for address, name in topology.addresses.items())
 
 
+def _root_command() -> Any:
+    if hasattr(main.app, "params"):
+        return main.app
+    from typer.main import get_command  # releases up to 0.3.0 use Typer
+
+    return get_command(main.app)
+
+
 def _command(name: str, command: Any) -> Iterator[str]:
     yield f"static command {name}"
     for parameter in command.params:
@@ -150,7 +157,7 @@ def _python(name: str, value: Any) -> Iterator[str]:
 def static() -> Iterator[str]:
     """Yield what can be listed without a job."""
     root = Path(keepstep.__file__).parents[1]
-    yield from _command("keepstep", get_command(main.app))
+    yield from _command("keepstep", _root_command())
     for module, names in PYTHON_NAMES.items():
         for name in names.split():
             yield from _python(f"{module}.{name}", pkgutil.resolve_name(f"{module}:{name}"))

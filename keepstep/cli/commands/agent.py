@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import CommandExit, command
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.output import warn
 
-COMMAND: dict[str, Any] = {"cls": LaunchCommand}
 
-
-def agent(ctx: typer.Context) -> None:
+@command(cls=LaunchCommand, context_settings={"allow_interspersed_args": True})
+def agent(ctx: click.Context) -> None:
     """Add this node to a job and run its workers.
 
     The agent connects to the controller given by --join. It exits when the job ends, with the job's exit code.
@@ -30,4 +29,4 @@ def agent(ctx: typer.Context) -> None:
     from keepstep.launcher.rdma_access import prepare_rdma
 
     prepare_rdma(warn)
-    raise typer.Exit(serve(resolved, endpoint, ()))
+    raise CommandExit(serve(resolved, endpoint, ()))

@@ -6,8 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, CliGroup, CommandExit, Option, command
 from keepstep.cli.output import echo, echo_json, warn
 from keepstep.core.text import counted, size
 from keepstep.errors import KeepstepError, UsageError, in_short
@@ -16,17 +15,14 @@ from keepstep.exit_codes import EXIT_FAILED
 if TYPE_CHECKING:
     from keepstep.ledger.checkpoints import ListedCheckpoint
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
 _Source = Annotated[
     Path,
-    typer.Argument(
-        metavar="PATH", help="A job's --checkpoint-dir, or one checkpoint in it.", show_default=False
-    ),
+    Argument(metavar="PATH", help="A job's --checkpoint-dir, or one checkpoint in it."),
 ]
 
 
-@app.callback()
+@command(cls=CliGroup, no_args_is_help=False)
 def checkpoint() -> None:
     """List, verify and export checkpoints.
 
@@ -34,10 +30,10 @@ def checkpoint() -> None:
     """
 
 
-@app.command("list")
+@command(checkpoint, name="list")
 def list_(
     path: _Source,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List checkpoints, newest first."""
     from dataclasses import asdict
@@ -54,7 +50,7 @@ def list_(
         echo(f"{entry.name}: {entry.problem or f'{facts}, job {entry.job}'}")
 
 
-@app.command()
+@command(checkpoint)
 def verify(path: _Source) -> None:
     """Compare every file with its checksum.
 
@@ -70,21 +66,17 @@ def verify(path: _Source) -> None:
         echo(*(f"{entry.name}: {text}" for text in problems or ["intact"]))
         is_intact &= not problems
     if not is_intact:
-        raise typer.Exit(EXIT_FAILED)
+        raise CommandExit(EXIT_FAILED)
 
 
-@app.command()
+@command(checkpoint)
 def export(
     path: _Source,
     output: Annotated[
         Path,
-        typer.Argument(
-            metavar="OUTPUT", help="Directory for the files. None is overwritten.", show_default=False
-        ),
+        Argument(metavar="OUTPUT", help="Directory for the files. None is overwritten."),
     ],
-    optimizer: Annotated[
-        bool, typer.Option("--optimizer", help="Also export the optimizers' state.", show_default=False)
-    ] = False,
+    optimizer: Annotated[bool, Option("--optimizer", help="Also export the optimizers' state.")] = False,
 ) -> None:
     """Write the newest checkpoint's whole weights as safetensors."""
     import importlib.util

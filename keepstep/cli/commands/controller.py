@@ -5,27 +5,23 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
-import typer
+import click
 
+from keepstep.cli.declaration import Argument, CommandExit, command
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.output import warn
 
 if TYPE_CHECKING:
     from keepstep.config.options import RunOptions
 
-COMMAND: dict[str, Any] = {
-    "cls": LaunchCommand,
-    "context_settings": {"allow_interspersed_args": False},  # arguments after SCRIPT go to the script
-    "options_metavar": "[OPTIONS]",
-}
 
-
+@command(cls=LaunchCommand)
 def controller(
-    ctx: typer.Context,
-    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Path of the training script on the agents' nodes.")] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
+    ctx: click.Context,
+    script: Annotated[str | None, Argument(metavar="SCRIPT", help="Path of the training script on the agents' nodes.")] = None,
+    args: Annotated[list[str] | None, Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
 ) -> None:  # fmt: skip
     """Run a job's controller without local workers.
 
@@ -36,16 +32,16 @@ def controller(
     if "take_over" in given:
         from keepstep.launcher.successor import run_successor
 
-        raise typer.Exit(run_successor(Path(given["take_over"])))
+        raise CommandExit(run_successor(Path(given["take_over"])))
     resolve = partial(_resolve, given, script, tuple(args or ()))
     if "kubernetes_pods" in given:
         from keepstep.launcher.kubernetes.controller import run_controller_pod
 
-        raise typer.Exit(run_controller_pod(given, resolve, warn))
+        raise CommandExit(run_controller_pod(given, resolve, warn))
     resolved = resolve()
     from keepstep.launcher.head import launch
 
-    raise typer.Exit(launch(resolved, ()))
+    raise CommandExit(launch(resolved, ()))
 
 
 def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -> RunOptions:
@@ -66,7 +62,7 @@ def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -
         checked = resolve(given, script=script, args=args, launch=launch, environ=dict(os.environ))
         run_dir = RunDirectory(checked.run_dir)
         if not run_dir.ledger.exists():
-            raise typer.Exit(run_wrapped("controller", given, [script, *args], warn))
+            raise CommandExit(run_wrapped("controller", given, [script, *args], warn))
         # The ranks may still be training, so the command must not repeat its side effects.
         spec = read_job_file(run_dir)[0]
         script, args, launch = spec.script, spec.args, spec.launch

@@ -4,54 +4,53 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
 from keepstep.cli import trace_options
+from keepstep.cli.declaration import Option, command
 
 if TYPE_CHECKING:
     from keepstep.tools.cost.analysis import CostAnalysis
 
-COMMAND = {"context_settings": {"max_content_width": 110}}
 MAX_OVERHEAD = 10.0  # steps that take eleven times as long
 MAX_GPUS = 10_000_000
 MAX_SPARES = 100_000
 
 
+@command(context_settings={"max_content_width": 110})
 def cost(
-    gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="Number of GPUs in the job.")],
-    gpu_hour: Annotated[float, typer.Option(min=0.0, max=1e9, metavar="MONEY", help="Price of one GPU-hour.")] = 3.0,
-    node_gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per node.")] = 8,
-    failures_per_1000_node_days: Annotated[float | None, typer.Option("--failures-per-1000-node-days", min=0.0, max=1e6, metavar="X", help="Failure rate, in job interruptions per 1,000 node-days. [default: 6.5]", show_default=False)] = None,
-    failures_per_gpu_hour: Annotated[float | None, typer.Option("--failures-per-gpu-hour", min=0.0, max=1e6, metavar="X", help="Failure rate per GPU-hour.", show_default=False)] = None,
-    mttf: Annotated[str | None, typer.Option(metavar="TIME", help="Failure rate, given as the job's mean time to failure.", show_default=False)] = None,
-    ledger: Annotated[str | None, typer.Option(metavar="FILE", help="Measure the failure rate from a job's ledger or run directory.", show_default=False)] = None,
-    trace: Annotated[str | None, typer.Option(metavar="FILE", help="Measure the failure rate from a failure trace, or from the bundled trace 'llama3'.", show_default=False)] = None,
-    job_failures_per_day: Annotated[float, typer.Option(min=0.0, max=1e6, metavar="X", help="Additional failures per day that do not depend on job size.")] = 0.0,
-    checkpoint_interval: Annotated[str, typer.Option(metavar="TIME", help="Training time between checkpoints.")] = "3h",
-    checkpoint_write: Annotated[str, typer.Option(metavar="TIME", help="Time for which training pauses to write a checkpoint.")] = "1min",
-    detection: Annotated[str, typer.Option(metavar="TIME", help="Time to detect a failure.")] = "0s",
-    restart: Annotated[str, typer.Option(metavar="TIME", help="Time from detection to the first step after a restart.")] = "15min",
-    spares: Annotated[int | None, typer.Option(min=0, max=MAX_SPARES, metavar="N", help="Number of spares for live migration. [default: the number with the lowest cost]", show_default=False)] = None,
-    replace_unit: Annotated[str, typer.Option(metavar="node|rank", help="Whether a spare is a whole node or a single rank.")] = "node",
-    lead_time: Annotated[str, typer.Option(metavar="TIME", help="Time until a failed machine returns as a spare.")] = "24h",
-    resolved: Annotated[str, typer.Option(metavar="SHARE", help="Share of failures that live migration resolves.")] = "90%",
-    recovery: Annotated[str, typer.Option(metavar="TIME", help="Time for which training pauses during a live migration.")] = "30s",
-    step_overhead: Annotated[str, typer.Option(metavar="SHARE", help="Step time overhead of live migration.")] = "0.5%",
-    memory_interval: Annotated[str, typer.Option(metavar="TIME", help="Training time between in-memory checkpoints.")] = "5min",
-    memory_write: Annotated[str, typer.Option(metavar="TIME", help="Time for which training pauses to write an in-memory checkpoint.")] = "1s",
-    replica_gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per replica group, for replica dropping.")] = 128,
-    replica_stall: Annotated[str, typer.Option(metavar="TIME", help="Time for which the other groups pause when one is dropped.")] = "10s",
-    replica_overhead: Annotated[str, typer.Option(metavar="SHARE", help="Step time overhead of replica dropping.")] = "1%",
-    job_length: Annotated[str | None, typer.Option(metavar="TIME", help="Job duration without failures. Adds the expected duration with failures to the output.", show_default=False)] = None,
-    mfu: Annotated[str, typer.Option(metavar="SHARE", help="Model FLOPs utilization while training.")] = "40%",
-    together: Annotated[str, typer.Option(metavar="SHARE", help="Simulation: share of failures that consume four spares at once.")] = "0%",
-    offenders: Annotated[str, typer.Option(metavar="SHARE", help="Simulation: share of repaired machines that soon fail again.")] = "0%",
-    lead_spread: Annotated[float, typer.Option(min=0.0, max=3.0, metavar="SIGMA", help="Simulation: log-normal spread of --lead-time.")] = 0.0,
-    failures: Annotated[int, typer.Option(min=100, max=1_000_000, metavar="N", help="Simulation: number of failures.")] = 10_000,
-    seed: Annotated[int, typer.Option(metavar="N", help="Simulation: random seed.")] = 1,
-    json_file: Annotated[str | None, typer.Option("--json", metavar="FILE|-", help="Write the results as JSON to a file, or to stdout with -.", show_default=False)] = None,
-    html: Annotated[str | None, typer.Option(metavar="FILE", help="Write a self-contained HTML report.", show_default=False)] = None,
-    png: Annotated[str | None, typer.Option(metavar="FILE", help="Write the chart as a PNG image.", show_default=False)] = None,
+    gpus: Annotated[int, Option(min=1, max=MAX_GPUS, metavar="N", help="Number of GPUs in the job.")],
+    gpu_hour: Annotated[float, Option(min=0.0, max=1e9, metavar="MONEY", help="Price of one GPU-hour.")] = 3.0,
+    node_gpus: Annotated[int, Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per node.")] = 8,
+    failures_per_1000_node_days: Annotated[float | None, Option("--failures-per-1000-node-days", min=0.0, max=1e6, metavar="X", help="Failure rate, in job interruptions per 1,000 node-days. [default: 6.5]")] = None,
+    failures_per_gpu_hour: Annotated[float | None, Option("--failures-per-gpu-hour", min=0.0, max=1e6, metavar="X", help="Failure rate per GPU-hour.")] = None,
+    mttf: Annotated[str | None, Option(metavar="TIME", help="Failure rate, given as the job's mean time to failure.")] = None,
+    ledger: Annotated[str | None, Option(metavar="FILE", help="Measure the failure rate from a job's ledger or run directory.")] = None,
+    trace: Annotated[str | None, Option(metavar="FILE", help="Measure the failure rate from a failure trace, or from the bundled trace 'llama3'.")] = None,
+    job_failures_per_day: Annotated[float, Option(min=0.0, max=1e6, metavar="X", help="Additional failures per day that do not depend on job size.")] = 0.0,
+    checkpoint_interval: Annotated[str, Option(metavar="TIME", help="Training time between checkpoints.")] = "3h",
+    checkpoint_write: Annotated[str, Option(metavar="TIME", help="Time for which training pauses to write a checkpoint.")] = "1min",
+    detection: Annotated[str, Option(metavar="TIME", help="Time to detect a failure.")] = "0s",
+    restart: Annotated[str, Option(metavar="TIME", help="Time from detection to the first step after a restart.")] = "15min",
+    spares: Annotated[int | None, Option(min=0, max=MAX_SPARES, metavar="N", help="Number of spares for live migration. [default: the number with the lowest cost]")] = None,
+    replace_unit: Annotated[str, Option(metavar="node|rank", help="Whether a spare is a whole node or a single rank.")] = "node",
+    lead_time: Annotated[str, Option(metavar="TIME", help="Time until a failed machine returns as a spare.")] = "24h",
+    resolved: Annotated[str, Option(metavar="SHARE", help="Share of failures that live migration resolves.")] = "90%",
+    recovery: Annotated[str, Option(metavar="TIME", help="Time for which training pauses during a live migration.")] = "30s",
+    step_overhead: Annotated[str, Option(metavar="SHARE", help="Step time overhead of live migration.")] = "0.5%",
+    memory_interval: Annotated[str, Option(metavar="TIME", help="Training time between in-memory checkpoints.")] = "5min",
+    memory_write: Annotated[str, Option(metavar="TIME", help="Time for which training pauses to write an in-memory checkpoint.")] = "1s",
+    replica_gpus: Annotated[int, Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per replica group, for replica dropping.")] = 128,
+    replica_stall: Annotated[str, Option(metavar="TIME", help="Time for which the other groups pause when one is dropped.")] = "10s",
+    replica_overhead: Annotated[str, Option(metavar="SHARE", help="Step time overhead of replica dropping.")] = "1%",
+    job_length: Annotated[str | None, Option(metavar="TIME", help="Job duration without failures. Adds the expected duration with failures to the output.")] = None,
+    mfu: Annotated[str, Option(metavar="SHARE", help="Model FLOPs utilization while training.")] = "40%",
+    together: Annotated[str, Option(metavar="SHARE", help="Simulation: share of failures that consume four spares at once.")] = "0%",
+    offenders: Annotated[str, Option(metavar="SHARE", help="Simulation: share of repaired machines that soon fail again.")] = "0%",
+    lead_spread: Annotated[float, Option(min=0.0, max=3.0, metavar="SIGMA", help="Simulation: log-normal spread of --lead-time.")] = 0.0,
+    failures: Annotated[int, Option(min=100, max=1_000_000, metavar="N", help="Simulation: number of failures.")] = 10_000,
+    seed: Annotated[int, Option(metavar="N", help="Simulation: random seed.")] = 1,
+    json_file: Annotated[str | None, Option("--json", metavar="FILE|-", help="Write the results as JSON to a file, or to stdout with -.")] = None,
+    html: Annotated[str | None, Option(metavar="FILE", help="Write a self-contained HTML report.")] = None,
+    png: Annotated[str | None, Option(metavar="FILE", help="Write the chart as a PNG image.")] = None,
     column: trace_options.Column = None,
     where: trace_options.Where = None,
     kind: trace_options.Kind = None,

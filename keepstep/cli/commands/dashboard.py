@@ -5,20 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, Option, command
 from keepstep.cli.job_options import Join, TokenFile, find_job
 from keepstep.cli.output import echo, warn
 
 
+@command()
 def dashboard(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    run_dir: Annotated[str | None, Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]")] = None,
+    run: Annotated[str | None, Option("--run", metavar="DIR", help="Same as RUN_DIR.")] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    bind: Annotated[str, typer.Option("--bind", metavar="[HOST:]PORT", help="Address to listen on. Port 0 is any free port.")] = "127.0.0.1:0",
-    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.", show_default=False)] = None,
-    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the URL.", show_default=False)] = False,
+    bind: Annotated[str, Option("--bind", metavar="[HOST:]PORT", help="Address to listen on. Port 0 is any free port.")] = "127.0.0.1:0",
+    reports: Annotated[list[Path] | None, Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.")] = None,
+    no_browser: Annotated[bool, Option("--no-browser", help="Only print the URL.")] = False,
 ) -> None:  # fmt: skip
     """Open the live dashboard of a running or finished job.
 

@@ -7,8 +7,7 @@ import random
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from keepstep.cli.declaration import CommandExit, Option, command
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FAILED
 
@@ -17,12 +16,13 @@ if TYPE_CHECKING:
     from keepstep.tools.demo.runs import DemoOutcome
 
 
+@command()
 def demo(
-    json_file: Annotated[Path | None, typer.Option("--json", metavar="FILE", help="Write the result to this file as JSON.")] = None,
-    steps: Annotated[int, typer.Option(metavar="N", help="Optimizer steps in each run.")] = 80,
-    seed: Annotated[int | None, typer.Option(metavar="N", help="Seed that chooses the rank to kill and when. [default: random]")] = None,
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Directory for the runs and the loss chart.")] = Path("keepstep-runs/demo"),
-    mode: Annotated[str, typer.Option("--mode", metavar="MODE", help="Either transparent for an unmodified script, model-aware for one that calls keepstep.init(), or auto: transparent if this Python supports it.")] = "auto",
+    json_file: Annotated[Path | None, Option("--json", metavar="FILE", help="Write the result to this file as JSON.")] = None,
+    steps: Annotated[int, Option(metavar="N", help="Optimizer steps in each run.")] = 80,
+    seed: Annotated[int | None, Option(metavar="N", help="Seed that chooses the rank to kill and when. [default: random]")] = None,
+    out: Annotated[Path, Option(metavar="DIR", help="Directory for the runs and the loss chart.")] = Path("keepstep-runs/demo"),
+    mode: Annotated[str, Option("--mode", metavar="MODE", help="Either transparent for an unmodified script, model-aware for one that calls keepstep.init(), or auto: transparent if this Python supports it.")] = "auto",
 ) -> None:  # fmt: skip
     """Kill a rank of a small GPT job and watch it recover.
 
@@ -46,7 +46,7 @@ def demo(
         json_file.parent.mkdir(parents=True, exist_ok=True)
         json_file.write_text(json.dumps(outcome.as_json(), indent=2) + "\n")
     if not outcome.identical or outcome.committed_steps_lost:
-        raise typer.Exit(EXIT_FAILED)
+        raise CommandExit(EXIT_FAILED)
 
 
 def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> None:

@@ -7,8 +7,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from keepstep.cli.declaration import CommandExit, Option, command
 from keepstep.cli.output import echo, echo_json
 from keepstep.escaping import for_log
 
@@ -21,20 +20,21 @@ _STYLES = {"ok": "green", "warning": "yellow", "failed": "bold red"}
 _Text = str | None
 
 
+@command()
 def doctor(
-    join: Annotated[_Text, typer.Option("--join", metavar="URL", help="Also check the clocks and network of this controller's nodes.", show_default=False)] = None,
-    run: Annotated[_Text, typer.Option("--run", metavar="DIR", help="Like --join, for the job in this run directory.", show_default=False)] = None,
-    token_file: Annotated[_Text, typer.Option("--token-file", metavar="FILE", help="File with the job token, for --join.", show_default=False)] = None,
-    tls_cert: Annotated[_Text, typer.Option("--tls-cert", metavar="FILE", help="This machine's certificate (PEM), for --join.", show_default=False)] = None,
-    tls_key: Annotated[_Text, typer.Option("--tls-key", metavar="FILE", help="Private key (PEM) for --tls-cert.", show_default=False)] = None,
-    tls_ca: Annotated[_Text, typer.Option("--tls-ca", metavar="FILE", help="Certificate (PEM) of the authority that signed the certificates of all nodes.", show_default=False)] = None,
-    slots: Annotated[int, typer.Option("--slots", min=1, metavar="N", help="Number of workers planned for this machine.")] = 8,
-    ranks: Annotated[int | None, typer.Option("--ranks", min=1, metavar="N", help="Number of ranks in the whole job. [default: --slots]", show_default=False)] = None,
-    port: Annotated[list[int] | None, typer.Option("--port", min=1, max=65_535, metavar="PORT", help="Port that must be free. Can be repeated. [default: 29400, which only warns]", show_default=False)] = None,
-    log_dir: Annotated[Path, typer.Option("--log-dir", metavar="DIR", help="Directory that will hold the run directories.")] = Path("keepstep-runs"),
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
-    gpu: Annotated[bool, typer.Option("--gpu", help="Instead of the usual checks, test a kill, a hang and a migration on all visible GPUs.", show_default=False)] = False,
-    state_mb: Annotated[int | None, typer.Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu. [default: {GPU_STATE_MB}]", show_default=False)] = None,
+    join: Annotated[_Text, Option("--join", metavar="URL", help="Also check the clocks and network of this controller's nodes.")] = None,
+    run: Annotated[_Text, Option("--run", metavar="DIR", help="Like --join, for the job in this run directory.")] = None,
+    token_file: Annotated[_Text, Option("--token-file", metavar="FILE", help="File with the job token, for --join.")] = None,
+    tls_cert: Annotated[_Text, Option("--tls-cert", metavar="FILE", help="This machine's certificate (PEM), for --join.")] = None,
+    tls_key: Annotated[_Text, Option("--tls-key", metavar="FILE", help="Private key (PEM) for --tls-cert.")] = None,
+    tls_ca: Annotated[_Text, Option("--tls-ca", metavar="FILE", help="Certificate (PEM) of the authority that signed the certificates of all nodes.")] = None,
+    slots: Annotated[int, Option("--slots", min=1, metavar="N", help="Number of workers planned for this machine.")] = 8,
+    ranks: Annotated[int | None, Option("--ranks", min=1, metavar="N", help="Number of ranks in the whole job. [default: --slots]")] = None,
+    port: Annotated[list[int] | None, Option("--port", min=1, max=65_535, metavar="PORT", help="Port that must be free. Can be repeated. [default: 29400, which only warns]")] = None,
+    log_dir: Annotated[Path, Option("--log-dir", metavar="DIR", help="Directory that will hold the run directories.")] = Path("keepstep-runs"),
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
+    gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test a kill, a hang and a migration on all visible GPUs.")] = False,
+    state_mb: Annotated[int | None, Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state per rank, for --gpu. [default: {GPU_STATE_MB}]")] = None,
 ) -> None:  # fmt: skip
     """Check that this machine is ready to run a job.
 
@@ -49,7 +49,7 @@ def doctor(
             raise UsageError(
                 "--gpu tests this machine's visible GPUs: omit --join, --run, --ranks and --port"
             )
-        raise typer.Exit(_test_gpus(log_dir, state_mb or GPU_STATE_MB, as_json))
+        raise CommandExit(_test_gpus(log_dir, state_mb or GPU_STATE_MB, as_json))
     if state_mb is not None:
         raise UsageError("--state-mb requires --gpu")
     controller = find_controller(
@@ -58,7 +58,7 @@ def doctor(
     )
     checks = run_checks(controller, slots=slots, ranks=ranks or slots, ports=port, log_dir=log_dir)
     with closing(checks):
-        raise typer.Exit(_report(checks, as_json))
+        raise CommandExit(_report(checks, as_json))
 
 
 def _test_gpus(log_dir: Path, state_mb: int, as_json: bool) -> int:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import getpass
 from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, CommandExit, Option, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 from keepstep.cli.output import echo
 
 
+@command()
 def drain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="Node to drain.")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
+    node: Annotated[str, Argument(metavar="NODE", help="Node to drain.")],
+    reason: Annotated[str, Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migrations; 0 returns immediately.")] = 600.0,
+    wait: Annotated[float, Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migrations; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
     """Migrate all ranks off a node and stop using it.
 
@@ -31,5 +31,5 @@ def drain(
     before = workers_by_rank(found, node)
     request(found, "/api/drains", {"node": node, "reason": reason, "by": getpass.getuser()})
     if wait and before:
-        raise typer.Exit(follow_migrations(found, before, wait, job_flags(run, join, token_file)))
+        raise CommandExit(follow_migrations(found, before, wait, job_flags(run, join, token_file)))
     echo(f"{node} is drained: {'its ranks are being migrated' if before else 'it runs no ranks'}")

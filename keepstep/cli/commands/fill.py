@@ -7,25 +7,24 @@ import os
 import shlex
 from typing import Annotated, Any
 
-import typer
-
+from keepstep.cli.declaration import Argument, CliGroup, Option, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 from keepstep.cli.output import echo, echo_json
 
-app = typer.Typer(
-    add_completion=False,
-    rich_markup_mode=None,
-    pretty_exceptions_enable=False,
-    help="Run low-priority backfill jobs on idle spares.\n\nA backfill job is evicted when a rank needs its slot.",
-    no_args_is_help=True,
-)
+
+@command(cls=CliGroup)
+def fill() -> None:
+    """Run low-priority backfill jobs on idle spares.
+
+    A backfill job is evicted when a rank needs its slot.
+    """
 
 
-@app.command(context_settings={"ignore_unknown_options": True})
+@command(fill, context_settings={"ignore_unknown_options": True})
 def add(
-    command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="Command to run, with its arguments.", show_default=False)],
-    priority: Annotated[int, typer.Option("--priority", metavar="N", help="Jobs with a higher priority start first and are evicted last.")] = 0,
-    directory: Annotated[str | None, typer.Option("--directory", metavar="DIR", help="Working directory. [default: the current directory; with --join, that of the node's agent]", show_default=False)] = None,
+    command: Annotated[list[str], Argument(metavar="-- CMD...", help="Command to run, with its arguments.")],
+    priority: Annotated[int, Option("--priority", metavar="N", help="Jobs with a higher priority start first and are evicted last.")] = 0,
+    directory: Annotated[str | None, Option("--directory", metavar="DIR", help="Working directory. [default: the current directory; with --join, that of the node's agent]")] = None,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
@@ -46,12 +45,12 @@ def add(
     echo(f"queued: see `keepstep fill list{job_flags(run, join, token_file)}`")
 
 
-@app.command(name="list")
+@command(fill, name="list")
 def list_(
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List queued, running and finished backfill jobs."""
     from keepstep.client.job import controller_of, get_json
@@ -86,9 +85,9 @@ def list_(
     Console().print(table)
 
 
-@app.command()
+@command(fill)
 def remove(
-    fill: Annotated[int, typer.Argument(metavar="N", min=1, help="Job number, as shown by `keepstep fill list`.", show_default=False)],
+    fill: Annotated[int, Argument(metavar="N", min=1, help="Job number, as shown by `keepstep fill list`.")],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,

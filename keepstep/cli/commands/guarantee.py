@@ -7,24 +7,20 @@ import time
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, CliGroup, Option, command
 from keepstep.cli.output import echo, echo_document, echo_json
-
-app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
 _Ledger = Annotated[
     Path,
-    typer.Argument(metavar="LEDGER", help="A ledger.sqlite file, or its run directory.", show_default=False),
+    Argument(metavar="LEDGER", help="A ledger.sqlite file, or its run directory."),
 ]
 
 
-def _text(name: str, help: str, metavar: str) -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(name, help=help, metavar=metavar, show_default=False)
-    return option
+def _text(name: str, help: str, metavar: str) -> Option:
+    return Option(name, help=help, metavar=metavar)
 
 
-@app.callback()
+@command(cls=CliGroup, no_args_is_help=False)
 def guarantee() -> None:
     """Report the share of failures recovered without lost progress.
 
@@ -33,11 +29,11 @@ def guarantee() -> None:
     """
 
 
-@app.command()
+@command(guarantee)
 def report(
     ledgers: Annotated[
         list[Path] | None,
-        typer.Argument(
+        Argument(
             metavar="[LEDGER]...",
             help="Ledgers, run directories, or directories that contain them. [default: keepstep-runs]",
         ),
@@ -69,13 +65,9 @@ def report(
             "PERCENT",
         ),
     ] = "25%",
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
-    as_html: Annotated[
-        bool, typer.Option("--html", help="Print a self-contained HTML page.", show_default=False)
-    ] = False,
-    as_markdown: Annotated[
-        bool, typer.Option("--md", help="Print Markdown. This is the default format.", show_default=False)
-    ] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
+    as_html: Annotated[bool, Option("--html", help="Print a self-contained HTML page.")] = False,
+    as_markdown: Annotated[bool, Option("--md", help="Print Markdown. This is the default format.")] = False,
 ) -> None:
     """List failures and the share that lost no progress.
 
@@ -115,7 +107,7 @@ def report(
         echo_document(as_page(found) if as_html else as_text(found))
 
 
-@app.command()
+@command(guarantee)
 def verify(
     ledger: _Ledger,
     head: Annotated[
@@ -138,10 +130,10 @@ def verify(
     echo(*verify_and_summarize(ledger, head or (), public_key))
 
 
-@app.command()
+@command(guarantee)
 def correct(
     ledger: _Ledger,
-    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
+    number: Annotated[int, Argument(metavar="N", help="Incident number.", min=1)],
     because: Annotated[str, _text("--because", "One-line justification for the correction.", "TEXT")],
     by: Annotated[str, _text("--by", "Name of the person who makes the correction.", "NAME")],
     cause: Annotated[
@@ -152,7 +144,7 @@ def correct(
     ] = None,
     not_resolved: Annotated[
         bool,
-        typer.Option("--not-resolved", help="Mark the incident as having lost progress.", show_default=False),
+        Option("--not-resolved", help="Mark the incident as having lost progress."),
     ] = False,
 ) -> None:
     """Append a correction to the ledger of a finished job.

@@ -5,23 +5,22 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import CliGroup, Option, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
 from keepstep.cli.output import echo_json
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
-
-@app.callback(invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
+@command(cls=CliGroup, invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
 def health(
-    ctx: typer.Context,
+    ctx: click.Context,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Show only this node.", show_default=False)] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Show every reading, including informational ones and the state of each source.", show_default=False)] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    node: Annotated[str | None, Option("--node", metavar="NODE", help="Show only this node.")] = None,
+    everything: Annotated[bool, Option("--all", help="Show every reading, including informational ones and the state of each source.")] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:  # fmt: skip
     """Show the latest health readings of every node and GPU."""
     ctx.obj = (run, join, token_file)
@@ -47,18 +46,18 @@ def health(
     Console().print(health_table(answer, everything=everything))
 
 
-@app.command()
+@command(health)
 def report(
-    ctx: typer.Context,
-    kind: Annotated[str, typer.Option("--kind", metavar="NAME", help="Name of the check, of your choice.", show_default=False)],
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Node name, as shown by `keepstep health`.", show_default=False)] = None,
-    gpu: Annotated[int | None, typer.Option("--gpu", min=0, metavar="N", help="GPU index. [default: the whole node]", show_default=False)] = None,
-    severity: Annotated[str, typer.Option("--severity", metavar="LEVEL", help="Severity: info, warn or critical.")] = "warn",
-    detail: Annotated[str, typer.Option("--detail", metavar="TEXT", help="One-line description.", show_default=False)] = "",
-    value: Annotated[float | None, typer.Option("--value", metavar="X", help="Measured value.", show_default=False)] = None,
-    limit: Annotated[float | None, typer.Option("--limit", metavar="X", help="Upper limit for --value.", show_default=False)] = None,
-    code: Annotated[int | None, typer.Option("--code", metavar="N", help="Error code, such as an Xid.", show_default=False)] = None,
-    directory: Annotated[Path | None, typer.Option("--dir", metavar="DIR", help="Write the report to this drop directory on the node instead of sending it to the controller.", show_default=False)] = None,
+    ctx: click.Context,
+    kind: Annotated[str, Option("--kind", metavar="NAME", help="Name of the check, of your choice.")],
+    node: Annotated[str | None, Option("--node", metavar="NODE", help="Node name, as shown by `keepstep health`.")] = None,
+    gpu: Annotated[int | None, Option("--gpu", min=0, metavar="N", help="GPU index. [default: the whole node]")] = None,
+    severity: Annotated[str, Option("--severity", metavar="LEVEL", help="Severity: info, warn or critical.")] = "warn",
+    detail: Annotated[str, Option("--detail", metavar="TEXT", help="One-line description.")] = "",
+    value: Annotated[float | None, Option("--value", metavar="X", help="Measured value.")] = None,
+    limit: Annotated[float | None, Option("--limit", metavar="X", help="Upper limit for --value.")] = None,
+    code: Annotated[int | None, Option("--code", metavar="N", help="Error code, such as an Xid.")] = None,
+    directory: Annotated[Path | None, Option("--dir", metavar="DIR", help="Write the report to this drop directory on the node instead of sending it to the controller.")] = None,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,

@@ -5,26 +5,23 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import Argument, CliGroup, Option, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
 from keepstep.cli.output import echo, echo_document, echo_json
 
-_Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)]
-
-app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+_Json = Annotated[bool, Option("--json", help="Print JSON.")]
 
 
-@app.callback(invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
+@command(cls=CliGroup, invoke_without_command=True, subcommand_metavar="[COMMAND [ARGS]...]")
 def incidents(
-    ctx: typer.Context,
+    ctx: click.Context,
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
     as_json: _Json = False,
-    verify: Annotated[
-        bool, typer.Option("--verify", help="Also verify the ledger's hash chain.", show_default=False)
-    ] = False,
+    verify: Annotated[bool, Option("--verify", help="Also verify the ledger's hash chain.")] = False,
 ) -> None:
     """List a job's failures and migrations.
 
@@ -56,21 +53,20 @@ def incidents(
         echo(*format_summary(incident))
 
 
-@app.command()
+@command(incidents)
 def show(
-    ctx: typer.Context,
-    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
+    ctx: click.Context,
+    number: Annotated[int, Argument(metavar="N", help="Incident number.", min=1)],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
     as_json: _Json = False,
     trace: Annotated[
         Path | None,
-        typer.Option(
+        Option(
             "--trace",
             metavar="FILE",
             help="Write a timeline for Perfetto or chrome://tracing instead of printing the description.",
-            show_default=False,
         ),
     ] = None,
 ) -> None:
@@ -97,18 +93,16 @@ def show(
         echo_document(format_incident(incident))
 
 
-@app.command()
+@command(incidents)
 def bundle(
-    ctx: typer.Context,
-    number: Annotated[int, typer.Argument(metavar="N", help="Incident number.", min=1)],
+    ctx: click.Context,
+    number: Annotated[int, Argument(metavar="N", help="Incident number.", min=1)],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
     out: Annotated[
         Path | None,
-        typer.Option(
-            "--out", metavar="FILE", help="Archive to write. [default: incident-N.tar.gz]", show_default=False
-        ),
+        Option("--out", metavar="FILE", help="Archive to write. [default: incident-N.tar.gz]"),
     ] = None,
 ) -> None:
     """Collect an incident's diagnostics into a .tar.gz archive.

@@ -6,8 +6,7 @@ import datetime
 import time
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, Option, command
 from keepstep.cli.job_options import Join, TokenFile, find_job
 from keepstep.cli.output import echo_script_output, warn
 
@@ -15,15 +14,16 @@ if TYPE_CHECKING:
     from keepstep.agent.logs.reader import LogLine
 
 
+@command()
 def logs(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    run_dir: Annotated[str | None, Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]")] = None,
+    run: Annotated[str | None, Option("--run", metavar="DIR", help="Same as RUN_DIR.")] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing new lines until the job ends.", show_default=False)] = False,
-    rank: Annotated[int | None, typer.Option("--rank", metavar="R", min=0, help="Show only this rank, across all workers that have run it.", show_default=False)] = None,
-    node: Annotated[str | None, typer.Option("--node", metavar="NODE", help="Show only the workers of this node.", show_default=False)] = None,
-    since: Annotated[str | None, typer.Option("--since", metavar="WHEN", help="Show only lines since this time: 10m, 2h, 14:30 or 2026-11-30T14:30.", show_default=False)] = None,
+    follow: Annotated[bool, Option("-f", "--follow", help="Keep printing new lines until the job ends.")] = False,
+    rank: Annotated[int | None, Option("--rank", metavar="R", min=0, help="Show only this rank, across all workers that have run it.")] = None,
+    node: Annotated[str | None, Option("--node", metavar="NODE", help="Show only the workers of this node.")] = None,
+    since: Annotated[str | None, Option("--since", metavar="WHEN", help="Show only lines since this time: 10m, 2h, 14:30 or 2026-11-30T14:30.")] = None,
 ) -> None:  # fmt: skip
     """Show worker output from all nodes in time order."""
     from keepstep.agent.logs.reader import Query

@@ -5,20 +5,20 @@ from __future__ import annotations
 import getpass
 from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import CommandExit, Option, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
 from keepstep.cli.output import echo
 
 
+@command()
 def migrate(
-    rank: Annotated[int, typer.Option("--rank", min=0, metavar="R", help="Rank to migrate.", show_default=False)],
-    to: Annotated[str, typer.Option("--to", metavar="NODE", help="Target node. [default: the best spare on any node]", show_default=False)] = "",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
+    rank: Annotated[int, Option("--rank", min=0, metavar="R", help="Rank to migrate.")],
+    to: Annotated[str, Option("--to", metavar="NODE", help="Target node. [default: the best spare on any node]")] = "",
+    reason: Annotated[str, Option("--reason", metavar="TEXT", help="Reason to record in the ledger.")] = "manual request",
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migration; 0 returns immediately.")] = 600.0,
+    wait: Annotated[float, Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migration; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
     """Migrate a rank to a spare while training continues.
 
@@ -32,5 +32,5 @@ def migrate(
     before = workers_by_rank(found).get(rank)
     request(found, "/api/moves", {"rank": rank, "to": to, "reason": reason, "by": getpass.getuser()})
     if wait:
-        raise typer.Exit(follow_migrations(found, {rank: before}, wait, flags))
+        raise CommandExit(follow_migrations(found, {rank: before}, wait, flags))
     echo(f"requested the migration of rank {rank}: see `keepstep status{flags}`")

@@ -6,14 +6,15 @@ import os
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
+from keepstep.cli.declaration import Option, command
 
 
 def _option(name: str, metavar: str, description: str, default: str = "") -> Any:
     text = f"{description} [default: {default}]" if default else description
-    return typer.Option(name, metavar=metavar, help=text, show_default=False)
+    return Option(name, metavar=metavar, help=text)
 
 
+@command()
 def monitor(
     *,
     join: Annotated[str | None, _option("--join", "URL", "Address of the collector, as HOST:PORT or a URL. Without it, this host is the collector.")] = None,
@@ -25,7 +26,7 @@ def monitor(
     net_topology: Annotated[str | None, _option("--net-topology", "FILE", "Switches and links: the output of ibnetdiscover, Slurm's topology.conf, or a Keepstep topology file.", "inferred from traced paths")] = None,
     net_window: Annotated[str | None, _option("--net-window", "DURATION", "Length of one measurement window.", "2s, or longer for large fleets")] = None,
     log_dir: Annotated[str | None, _option("--log-dir", "DIR", "The collector's run directory, which holds its address and last results.", "keepstep-runs/monitor-TIME")] = None,
-    open_metrics: Annotated[bool, typer.Option("--open-metrics", help="Let processes on this machine read /metrics without a token.")] = False,
+    open_metrics: Annotated[bool, Option("--open-metrics", help="Let processes on this machine read /metrics without a token.")] = False,
     token_file: Annotated[str | None, _option("--token-file", "FILE", "File with the token, which all hosts share. Required unless the collector listens on loopback.")] = None,
     tls_cert: Annotated[str | None, _option("--tls-cert", "FILE", "This host's certificate (PEM). Enables TLS; requires --tls-key and --tls-ca.")] = None,
     tls_key: Annotated[str | None, _option("--tls-key", "FILE", "Private key (PEM) for --tls-cert.")] = None,

@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-import typer
+import click
 
+from keepstep.cli.declaration import CliGroup, Option, command
 from keepstep.cli.job_options import TokenFile, find_job
 from keepstep.cli.output import echo, echo_json
 
 if TYPE_CHECKING:
     from keepstep.client.job import Job
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
-_Run = Annotated[str | None, typer.Option("--run", metavar="DIR", help="Run directory of the job or of `keepstep monitor`. [default: the newest in keepstep-runs]", show_default=False)]  # fmt: skip
-_Join = Annotated[str | None, typer.Option("--join", metavar="URL", help="Address of the job's controller or of the collecting monitor. Use it instead of a run directory, from any machine.", show_default=False)]  # fmt: skip
-_Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)]
+_Run = Annotated[str | None, Option("--run", metavar="DIR", help="Run directory of the job or of `keepstep monitor`. [default: the newest in keepstep-runs]")]  # fmt: skip
+_Join = Annotated[str | None, Option("--join", metavar="URL", help="Address of the job's controller or of the collecting monitor. Use it instead of a run directory, from any machine.")]  # fmt: skip
+_Json = Annotated[bool, Option("--json", help="Print JSON.")]
 
 
-@app.callback()
-def _net(ctx: typer.Context, run: _Run = None, join: _Join = None, token_file: TokenFile = None) -> None:
+@command(cls=CliGroup)
+def net(ctx: click.Context, run: _Run = None, join: _Join = None, token_file: TokenFile = None) -> None:
     """Show clock offsets, one-way delays and faulty links.
 
     Reads the fleet monitor of a job that was started with --net-monitor, or of `keepstep monitor`. After the
@@ -30,10 +30,10 @@ def _net(ctx: typer.Context, run: _Run = None, join: _Join = None, token_file: T
     ctx.obj = (run, join, token_file)
 
 
-@app.command()
+@command(net)
 def clocks(
-    ctx: typer.Context,
-    everything: Annotated[bool, typer.Option("--all", help="List every host, also in a fleet of more than 64.", show_default=False)] = False,
+    ctx: click.Context,
+    everything: Annotated[bool, Option("--all", help="List every host, also in a fleet of more than 64.")] = False,
     run: _Run = None,
     join: _Join = None,
     token_file: TokenFile = None,
@@ -47,12 +47,12 @@ def clocks(
     _print(document, as_json, lambda width: clocks_parts(document, everything=everything))
 
 
-@app.command()
+@command(net)
 def matrix(
-    ctx: typer.Context,
-    measure: Annotated[Literal["p50", "p99", "queueing", "loss", "corruption"], typer.Option("--measure", metavar="NAME", help="What to draw: p50, p99, queueing, loss or corruption.")] = "p50",
-    worst: Annotated[int, typer.Option("--worst", metavar="N", min=0, help="Number of pairs to list.")] = 10,
-    network: Annotated[str | None, typer.Option("--network", metavar="NAME", help="Show only this rail or other network, such as ib3. [default: the worst of all]", show_default=False)] = None,
+    ctx: click.Context,
+    measure: Annotated[Literal["p50", "p99", "queueing", "loss", "corruption"], Option("--measure", metavar="NAME", help="What to draw: p50, p99, queueing, loss or corruption.")] = "p50",
+    worst: Annotated[int, Option("--worst", metavar="N", min=0, help="Number of pairs to list.")] = 10,
+    network: Annotated[str | None, Option("--network", metavar="NAME", help="Show only this rail or other network, such as ib3. [default: the worst of all]")] = None,
     run: _Run = None,
     join: _Join = None,
     token_file: TokenFile = None,
@@ -71,10 +71,10 @@ def matrix(
     _print(document, as_json, lambda width: matrix_parts(document, measure, worst=worst, width=width))
 
 
-@app.command()
+@command(net)
 def diagnose(
-    ctx: typer.Context,
-    svg: Annotated[str | None, typer.Option("--svg", metavar="FILE", help="Also draw the fabric, with the suspects marked, in this file.", show_default=False)] = None,
+    ctx: click.Context,
+    svg: Annotated[str | None, Option("--svg", metavar="FILE", help="Also draw the fabric, with the suspects marked, in this file.")] = None,
     run: _Run = None,
     join: _Join = None,
     token_file: TokenFile = None,
@@ -103,7 +103,7 @@ def diagnose(
         echo(f"Wrote {svg}", err=as_json)
 
 
-def _find_monitor(ctx: typer.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
+def _find_monitor(ctx: click.Context, run: str | None, join: str | None, token_file: str | None) -> Job:
     """Return the job or standalone monitor. The options may follow the subcommand, or precede it."""
     from keepstep.client.network import find_monitored_run
 

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-import typer
-
+from keepstep.cli.declaration import Argument, CliGroup, CommandExit, Option, command
 from keepstep.cli.output import echo, echo_document, echo_json
 from keepstep.exit_codes import EXIT_USAGE
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
-
-_File = Annotated[str | None, typer.Option("--policy", metavar="FILE", help="Policy file. [default: the built-in policy]", show_default=False)]  # fmt: skip
+_File = Annotated[str | None, Option("--policy", metavar="FILE", help="Policy file. [default: the built-in policy]")]  # fmt: skip
 
 
-@app.callback()
-def _policy() -> None:
+@command(cls=CliGroup)
+def policy() -> None:
     """Show, check or test the health policy.
 
     The policy decides how Keepstep responds to health signals.
     """
 
 
-@app.command()
+@command(policy)
 def show(policy: _File = None) -> None:
     """Print the policy as TOML, with its rules in order."""
     from keepstep.config.policy_file import write_policy
@@ -30,8 +27,8 @@ def show(policy: _File = None) -> None:
     echo_document(write_policy(_load_policy(policy)))
 
 
-@app.command()
-def check(file: Annotated[str, typer.Argument(metavar="FILE", help="Policy file to check.")]) -> None:
+@command(policy)
+def check(file: Annotated[str, Argument(metavar="FILE", help="Policy file to check.")]) -> None:
     """Check a policy file for errors and unreachable rules."""
     from pathlib import Path
 
@@ -42,16 +39,16 @@ def check(file: Annotated[str, typer.Argument(metavar="FILE", help="Policy file 
     for error in errors:
         echo(f"{file}:{error.line}: {error.text}", err=True)
     if policy is None:
-        raise typer.Exit(EXIT_USAGE)
+        raise CommandExit(EXIT_USAGE)
     echo(*policy_warnings(policy), err=True)
     echo(f"{file}: {len(policy.rules)} rules{', dry run' if policy.dry_run else ''}")
 
 
-@app.command("test")
+@command(policy, name="test")
 def replay_signals(
-    events: Annotated[str, typer.Argument(metavar="EVENTS.jsonl", help="Recorded signals, one JSON object per line.")],
+    events: Annotated[str, Argument(metavar="EVENTS.jsonl", help="Recorded signals, one JSON object per line.")],
     policy: _File = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per decision.", show_default=False)] = False,
+    as_json: Annotated[bool, Option("--json", help="Print one JSON object per decision.")] = False,
 ) -> None:  # fmt: skip
     """Replay recorded signals and show the policy's decisions."""
     from pathlib import Path

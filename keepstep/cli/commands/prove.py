@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import Argument, CommandExit, Option, command
 from keepstep.cli.launch_options import ScriptCommand
 from keepstep.cli.output import echo, echo_json, warn_with_details
 from keepstep.errors import UsageError
@@ -36,12 +37,6 @@ class _Command(ScriptCommand):
         return super().parse_args(ctx, args)
 
 
-COMMAND: dict[str, Any] = {
-    "cls": _Command,
-    "context_settings": {"allow_interspersed_args": False},
-    "options_metavar": "[OPTIONS]",
-}
-
 # Flags of `keepstep run` that `prove` rejects, each with its alternative.
 UNSUPPORTED_FLAGS = {
     "no_python": "--no-python is not supported, because values and tensors cannot be compared: pass a Python "
@@ -52,24 +47,25 @@ UNSUPPORTED_FLAGS = {
 }
 
 
+@command(cls=_Command)
 def prove(
-    ctx: typer.Context,
-    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script.")] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
-    ranks: Annotated[int, typer.Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
-    kill: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
-    stop: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
-    compare_steps: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop each run after N steps, if the script has more. [default: 10 steps after the last fault]", show_default=False)] = None,
-    spares: Annotated[int, typer.Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
-    ignore: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
-    limit: Annotated[float | None, typer.Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]", show_default=False)] = None,
-    keep: Annotated[Path | None, typer.Option(metavar="DIR", help="Keep the three run directories in this directory.", show_default=False)] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
-    module: Annotated[bool, typer.Option("-m", "--module", help="Run SCRIPT as a Python module, like python -m.", show_default=False)] = False,
-    no_python: Annotated[bool, typer.Option("--no-python", "--no_python", hidden=True)] = False,
-    log_dir: Annotated[str | None, typer.Option("--log-dir", "--log_dir", hidden=True)] = None,
-    nnodes: Annotated[str | None, typer.Option(hidden=True)] = None,
-    max_restarts: Annotated[str | None, typer.Option("--max-restarts", "--max_restarts", hidden=True)] = None,
+    ctx: click.Context,
+    script: Annotated[str | None, Argument(metavar="SCRIPT", help="Training script.")] = None,
+    args: Annotated[list[str] | None, Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
+    ranks: Annotated[int, Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
+    kill: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
+    stop: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
+    compare_steps: Annotated[int | None, Option(min=1, metavar="N", help="Stop each run after N steps, if the script has more. [default: 10 steps after the last fault]")] = None,
+    spares: Annotated[int, Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
+    ignore: Annotated[list[str] | None, Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
+    limit: Annotated[float | None, Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]")] = None,
+    keep: Annotated[Path | None, Option(metavar="DIR", help="Keep the three run directories in this directory.")] = None,
+    as_json: Annotated[bool, Option("--json", help="Print the result as JSON.")] = False,
+    module: Annotated[bool, Option("-m", "--module", help="Run SCRIPT as a Python module, like python -m.")] = False,
+    no_python: Annotated[bool, Option("--no-python", "--no_python", hidden=True)] = False,
+    log_dir: Annotated[str | None, Option("--log-dir", "--log_dir", hidden=True)] = None,
+    nnodes: Annotated[str | None, Option(hidden=True)] = None,
+    max_restarts: Annotated[str | None, Option("--max-restarts", "--max_restarts", hidden=True)] = None,
 ) -> None:  # fmt: skip
     """Verify that a script recovers from faults bit for bit.
 
@@ -116,13 +112,13 @@ def prove(
             folder.keep = True
             warn_with_details(f"inconclusive: {error}")
             _print_folder(folder)
-            raise typer.Exit(EXIT_INCONCLUSIVE) from None
+            raise CommandExit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL
         if as_json:
             echo_json(proof.as_json())
         echo(*describe_result(request, proof), err=as_json)
         _print_folder(folder)
-    raise typer.Exit(proof.exit_code)
+    raise CommandExit(proof.exit_code)
 
 
 def _print_folder(folder: Folder) -> None:

@@ -7,32 +7,25 @@ step is executed.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, Option, command
 from keepstep.cli.job_options import Join, TokenFile, find_job
 from keepstep.cli.launch_options import ScriptCommand
 from keepstep.cli.output import echo_json
 
-COMMAND: dict[str, Any] = {
-    "cls": ScriptCommand,
-    # Arguments after SCRIPT go to the script.
-    "context_settings": {"allow_interspersed_args": False},
-    "options_metavar": "[OPTIONS]",
-}
 
-
+@command(cls=ScriptCommand)
 def replicas(
-    target: Annotated[str | None, typer.Argument(metavar="[RUN_DIR | SCRIPT]", help="Run directory of the job, or with --ranks a training script. [default: the newest run in keepstep-runs]", show_default=False)] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    target: Annotated[str | None, Argument(metavar="[RUN_DIR | SCRIPT]", help="Run directory of the job, or with --ranks a training script. [default: the newest run in keepstep-runs]")] = None,
+    args: Annotated[list[str] | None, Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
+    run: Annotated[str | None, Option("--run", metavar="DIR", help="Same as RUN_DIR.")] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    ranks: Annotated[int | None, typer.Option("--ranks", min=1, max=4096, metavar="N", help="Run SCRIPT on this machine with N ranks for two optimizer steps, and inspect its state.", show_default=False)] = None,
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=4096, metavar="M", help="With --ranks, assume that the ranks are spread over M nodes.")] = 1,
-    limit: Annotated[float, typer.Option("--limit", min=1.0, metavar="DURATION", help="With --ranks, the time limit for the two steps.")] = 600.0,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+    ranks: Annotated[int | None, Option("--ranks", min=1, max=4096, metavar="N", help="Run SCRIPT on this machine with N ranks for two optimizer steps, and inspect its state.")] = None,
+    nodes: Annotated[int, Option("--nodes", min=1, max=4096, metavar="M", help="With --ranks, assume that the ranks are spread over M nodes.")] = 1,
+    limit: Annotated[float, Option("--limit", min=1.0, metavar="DURATION", help="With --ranks, the time limit for the two steps.")] = 600.0,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:  # fmt: skip
     """Show how a job's state is replicated across ranks.
 

@@ -5,15 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
-from typer.core import TyperCommand
-
+from keepstep.cli.declaration import Argument, CliCommand, Option, command
 from keepstep.cli.output import echo
 
 DEFAULT_HTML_FILE = "report.html"
 
 
-class _Command(TyperCommand):
+class _Command(CliCommand):
     """Treats `--html` without a value as `--html=`, which writes the report to the run directory."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -25,14 +23,12 @@ class _Command(TyperCommand):
         return super().parse_args(ctx, rewritten)
 
 
-COMMAND = {"cls": _Command}
-
-
+@command(cls=_Command)
 def report(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
-    html: Annotated[str | None, typer.Option("--html", metavar="[FILE]", help="Write a self-contained HTML report to FILE, or to report.html in the run directory if FILE is omitted.", show_default=False)] = None,
-    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.", show_default=False)] = None,
+    run_dir: Annotated[str | None, Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]")] = None,
+    run: Annotated[str | None, Option("--run", metavar="DIR", help="Same as RUN_DIR.")] = None,
+    html: Annotated[str | None, Option("--html", metavar="[FILE]", help="Write a self-contained HTML report to FILE, or to report.html in the run directory if FILE is omitted.")] = None,
+    reports: Annotated[list[Path] | None, Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.")] = None,
 ) -> None:  # fmt: skip
     """Summarize a run's loss, step times, incidents and goodput.
 

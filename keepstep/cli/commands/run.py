@@ -7,10 +7,11 @@ import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
-import typer
+import click
 
+from keepstep.cli.declaration import Argument, CommandExit, command
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.cli.output import warn
 from keepstep.errors import UsageError
@@ -19,17 +20,12 @@ from keepstep.exit_codes import EXIT_USAGE
 if TYPE_CHECKING:
     from keepstep.config.options import RunOptions
 
-COMMAND: dict[str, Any] = {
-    "cls": LaunchCommand,
-    "context_settings": {"allow_interspersed_args": False},  # arguments after SCRIPT go to the script
-    "options_metavar": "[OPTIONS]",
-}
 
-
+@command(cls=LaunchCommand)
 def run(
-    ctx: typer.Context,
-    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")] = None,
-    args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
+    ctx: click.Context,
+    script: Annotated[str | None, Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")] = None,
+    args: Annotated[list[str] | None, Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
 ) -> None:  # fmt: skip
     """Launch a training script with fault tolerance.
 
@@ -43,12 +39,12 @@ def run(
     from keepstep.config.script_check import is_command
 
     if script and "KEEPSTEP_WRAPPER" in os.environ:
-        raise typer.Exit(_run_inside_wrapper(ctx.obj, [script, *(args or ())]))
+        raise CommandExit(_run_inside_wrapper(ctx.obj, [script, *(args or ())]))
     given = torchrun_flags.with_environment(ctx.obj, os.environ)
     if script and is_command(script, given):
         from keepstep.launcher.wrapping.command import run_wrapped
 
-        raise typer.Exit(run_wrapped("run", ctx.obj, [script, *(args or ())], warn))
+        raise CommandExit(run_wrapped("run", ctx.obj, [script, *(args or ())], warn))
     as_script = given.get("run_path") is not None  # takes precedence, as in torchrun
     module, no_python = (given.get(key) is not None and not as_script for key in ("module", "no_python"))
     resolver = functools.partial(
@@ -111,7 +107,7 @@ def _start(resolved: RunOptions, given: Mapping[str, str | None]) -> NoReturn:
         from keepstep.launcher.node import join
 
         assert resolved.node is not None and resolved.endpoint is not None
-        raise typer.Exit(join(resolved.node, resolved.endpoint, warnings, working_dir=os.getcwd()))
+        raise CommandExit(join(resolved.node, resolved.endpoint, warnings, working_dir=os.getcwd()))
     from keepstep.launcher.head import launch
 
-    raise typer.Exit(launch(resolved, warnings))
+    raise CommandExit(launch(resolved, warnings))

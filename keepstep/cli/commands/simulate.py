@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from keepstep.cli import trace_options
+from keepstep.cli.declaration import Argument, Option, command
 
 MAX_START_DAYS = 30  # the controller's timers run, and take time to simulate, while workers start
 MAX_FAILURES = 50_000  # a replayed failure takes about 20 KB of memory
 
 
+@command()
 def simulate(
-    trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV, JSON Lines or JSON), or 'llama3' for the bundled sample.")],
-    gpus: Annotated[int, typer.Option(min=1, max=65_536, metavar="N", help="Number of GPUs in the job, with one rank each.")],
-    spares: Annotated[int | None, typer.Option(min=0, max=65_536, metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
-    node_gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = 8,
-    replicas: Annotated[int, typer.Option(min=1, metavar="N", help="Number of ranks that hold the same state.")] = 2,
-    repair: Annotated[str, typer.Option(metavar="TIME", help="Mean repair time of a failed machine, where the trace gives none.")] = "12h",
-    recovery: Annotated[str, typer.Option(metavar="TIME", help="Time from reassigning the ranks to the first new step.")] = "5s",
-    start: Annotated[str, typer.Option(metavar="TIME", help="Startup time of a new worker.")] = "2min",
-    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Print the controller's log.", show_default=False)] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print every failure and the rates as JSON.", show_default=False)] = False,
+    trace: Annotated[str, Argument(metavar="TRACE", help="Failure trace (CSV, JSON Lines or JSON), or 'llama3' for the bundled sample.")],
+    gpus: Annotated[int, Option(min=1, max=65_536, metavar="N", help="Number of GPUs in the job, with one rank each.")],
+    spares: Annotated[int | None, Option(min=0, max=65_536, metavar="N", help="Number of spare GPUs. [default: those of two nodes]")] = None,
+    node_gpus: Annotated[int, Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = 8,
+    replicas: Annotated[int, Option(min=1, metavar="N", help="Number of ranks that hold the same state.")] = 2,
+    repair: Annotated[str, Option(metavar="TIME", help="Mean repair time of a failed machine, where the trace gives none.")] = "12h",
+    recovery: Annotated[str, Option(metavar="TIME", help="Time from reassigning the ranks to the first new step.")] = "5s",
+    start: Annotated[str, Option(metavar="TIME", help="Startup time of a new worker.")] = "2min",
+    seed: Annotated[int, Option(metavar="N", help="Random seed.")] = 1,
+    verbose: Annotated[bool, Option("--verbose", help="Print the controller's log.")] = False,
+    as_json: Annotated[bool, Option("--json", help="Print every failure and the rates as JSON.")] = False,
     column: trace_options.Column = None,
     where: trace_options.Where = None,
     kind: trace_options.Kind = None,

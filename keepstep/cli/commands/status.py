@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-import typer
-
+from keepstep.cli.declaration import Argument, Option, command
 from keepstep.cli.job_options import Join, TokenFile, find_job, job_flags
 from keepstep.cli.output import echo_json, warn
 
 
+@command()
 def status(
-    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
-    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    run_dir: Annotated[str | None, Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]")] = None,
+    run: Annotated[str | None, Option("--run", metavar="DIR", help="Same as RUN_DIR.")] = None,
     join: Join = None,
     token_file: TokenFile = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh until the job ends.", show_default=False)] = False,
+    as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
+    watch: Annotated[bool, Option("--watch", help="Refresh until the job ends.")] = False,
 ) -> None:  # fmt: skip
     """Show a job's ranks, current step and latest incident.
 

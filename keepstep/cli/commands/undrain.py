@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
+from keepstep.cli.declaration import Argument, command
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job
 from keepstep.cli.output import echo
 
 
+@command()
 def undrain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="Node to return to service.")],
+    node: Annotated[str, Argument(metavar="NODE", help="Node to return to service.")],
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,

@@ -6,8 +6,9 @@ import math
 import shlex
 from typing import Annotated, Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import Option
 from keepstep.cli.output import echo, echo_document, warn
 from keepstep.cli.submit.options import Script, ScriptArgs, resolve_submission
 from keepstep.config import parsers
@@ -17,11 +18,11 @@ MIN_MEMORY_BYTES = 1 << 20
 
 
 def _option(flag: str, metavar: str, description: str) -> Any:
-    return typer.Option(flag, metavar=metavar, help=description, show_default=False)
+    return Option(flag, metavar=metavar, help=description)
 
 
 def kubernetes(
-    ctx: typer.Context,
+    ctx: click.Context,
     script: Script = None,
     args: ScriptArgs = None,
     image: Annotated[str, _option("--image", "IMAGE", "Container image with Keepstep and the script. Required.")] = "",

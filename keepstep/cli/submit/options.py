@@ -1,6 +1,6 @@
 """The options that the subcommands of `keepstep submit` share.
 
-A subcommand is registered with `**COMMAND`, declares `Script`, `ScriptArgs` and its scheduler's own options,
+A subcommand is a `SubmitCommand`, declares `Script`, `ScriptArgs` and its scheduler's own options,
 and calls `resolve_submission`.
 """
 
@@ -13,8 +13,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-import typer
+import click
 
+from keepstep.cli.declaration import Argument
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.config import parsers
 from keepstep.config.addresses import is_address
@@ -25,12 +26,8 @@ from keepstep.errors import UsageError
 if TYPE_CHECKING:
     from keepstep.platforms.api import Submission
 
-Script = Annotated[
-    str | None, typer.Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")
-]
-ScriptArgs = Annotated[
-    list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
-]
+Script = Annotated[str | None, Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")]
+ScriptArgs = Annotated[list[str] | None, Argument(metavar="[ARGS]...", help="Arguments for the script.")]
 
 
 def _own(name: str, metavar: str, description: str, unset: str = "") -> Flag:
@@ -75,15 +72,8 @@ class SubmitCommand(LaunchCommand):
         return [*_OWN_FLAGS, *(replace(flag, description="") for flag in _RUN_FLAGS if flag.key not in own)]
 
 
-COMMAND: dict[str, Any] = {
-    "cls": SubmitCommand,
-    "context_settings": {"allow_interspersed_args": False},  # arguments after SCRIPT go to the script
-    "options_metavar": "[OPTIONS]",
-}
-
-
 def resolve_submission(
-    ctx: typer.Context,
+    ctx: click.Context,
     script: str | None,
     args: Sequence[str] | None,
     *,

@@ -12,8 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
+import click
 
+from keepstep.cli.declaration import CommandExit, Option
 from keepstep.cli.output import echo, echo_document, warn
 from keepstep.cli.submit.options import Script, ScriptArgs, resolve_submission
 from keepstep.config.settings import resolve
@@ -29,25 +30,25 @@ _UNSUPPORTED = ("local-ranks-filter", "virtual-local-rank")
 
 
 def slurm(
-    ctx: typer.Context,
+    ctx: click.Context,
     script: Script = None,
     args: ScriptArgs = None,
     *,
-    partition: Annotated[str | None, typer.Option("--partition", metavar="NAME", help="Slurm partition.")] = None,
-    account: Annotated[str | None, typer.Option("--account", metavar="NAME", help="Slurm account.")] = None,
-    qos: Annotated[str | None, typer.Option("--qos", metavar="NAME", help="Slurm quality of service.")] = None,
-    time: Annotated[str | None, typer.Option("--time", metavar="LIMIT", help="Time limit of each allocation, such as 4h, 4:00:00 or 240 (minutes). [default: the partition's]")] = None,
-    save_before: Annotated[str | None, typer.Option("--save-before", metavar="DURATION", help="Save a checkpoint and requeue this long before the time limit. [default: 5min, at most a quarter of --time]")] = None,
-    no_requeue: Annotated[bool, typer.Option("--no-requeue", help="Never requeue the job, and save checkpoints only with --checkpoint-dir.")] = False,
-    gres: Annotated[str | None, typer.Option("--gres", metavar="LIST", help="Generic resources of each node, such as gpu:h100:8. Its GPUs count as --gpus-per-node.")] = None,
-    setup: Annotated[list[str] | None, typer.Option("--setup", metavar="COMMAND", help="Shell command that the batch script runs first, such as 'module load cuda'. Can be repeated.")] = None,
-    container_image: Annotated[str | None, typer.Option("--container-image", metavar="IMAGE", help="Run the job in this image, which has keepstep on its PATH.")] = None,
-    container_mounts: Annotated[list[str] | None, typer.Option("--container-mounts", metavar="LIST", help="Further mounts, such as /data:/data:ro,/scratch. The current, run and checkpoint directories are always mounted.")] = None,
-    container_runtime: Annotated[str | None, typer.Option("--container-runtime", metavar="NAME", help="pyxis or apptainer. [default: apptainer for a .sif file or a directory, otherwise pyxis]")] = None,
-    container_option: Annotated[list[str] | None, typer.Option("--container-option", metavar="OPTION", help="Another long option for pyxis's srun or for apptainer exec. Can be repeated.")] = None,
-    sbatch: Annotated[list[str] | None, typer.Option("--sbatch", metavar="OPTION", help="Another long option for sbatch, such as --sbatch=--constraint=h100. Can be repeated.")] = None,
-    in_allocation: Annotated[bool, typer.Option("--in-allocation", hidden=True)] = False,
-    in_container: Annotated[bool, typer.Option("--in-container", hidden=True)] = False,
+    partition: Annotated[str | None, Option("--partition", metavar="NAME", help="Slurm partition.")] = None,
+    account: Annotated[str | None, Option("--account", metavar="NAME", help="Slurm account.")] = None,
+    qos: Annotated[str | None, Option("--qos", metavar="NAME", help="Slurm quality of service.")] = None,
+    time: Annotated[str | None, Option("--time", metavar="LIMIT", help="Time limit of each allocation, such as 4h, 4:00:00 or 240 (minutes). [default: the partition's]")] = None,
+    save_before: Annotated[str | None, Option("--save-before", metavar="DURATION", help="Save a checkpoint and requeue this long before the time limit. [default: 5min, at most a quarter of --time]")] = None,
+    no_requeue: Annotated[bool, Option("--no-requeue", help="Never requeue the job, and save checkpoints only with --checkpoint-dir.")] = False,
+    gres: Annotated[str | None, Option("--gres", metavar="LIST", help="Generic resources of each node, such as gpu:h100:8. Its GPUs count as --gpus-per-node.")] = None,
+    setup: Annotated[list[str] | None, Option("--setup", metavar="COMMAND", help="Shell command that the batch script runs first, such as 'module load cuda'. Can be repeated.")] = None,
+    container_image: Annotated[str | None, Option("--container-image", metavar="IMAGE", help="Run the job in this image, which has keepstep on its PATH.")] = None,
+    container_mounts: Annotated[list[str] | None, Option("--container-mounts", metavar="LIST", help="Further mounts, such as /data:/data:ro,/scratch. The current, run and checkpoint directories are always mounted.")] = None,
+    container_runtime: Annotated[str | None, Option("--container-runtime", metavar="NAME", help="pyxis or apptainer. [default: apptainer for a .sif file or a directory, otherwise pyxis]")] = None,
+    container_option: Annotated[list[str] | None, Option("--container-option", metavar="OPTION", help="Another long option for pyxis's srun or for apptainer exec. Can be repeated.")] = None,
+    sbatch: Annotated[list[str] | None, Option("--sbatch", metavar="OPTION", help="Another long option for sbatch, such as --sbatch=--constraint=h100. Can be repeated.")] = None,
+    in_allocation: Annotated[bool, Option("--in-allocation", hidden=True)] = False,
+    in_container: Annotated[bool, Option("--in-container", hidden=True)] = False,
 ) -> None:  # fmt: skip
     """Write a batch script and submit it to Slurm.
 
@@ -60,7 +61,7 @@ def slurm(
     if in_container:
         from keepstep.launcher.slurm.node import run_in_container
 
-        raise typer.Exit(run_in_container([script or "", *(args or ())], warn))
+        raise CommandExit(run_in_container([script or "", *(args or ())], warn))
     common = {"partition": partition, "account": account, "qos": qos, "gres": gres}
     further = [*(f"--{name}={value}" for name, value in common.items() if value is not None), *(sbatch or ())]
     batch = batch_options(time=time, save_before=save_before, requeue=not no_requeue, sbatch=further)
@@ -73,7 +74,7 @@ def slurm(
     if in_allocation:
         from keepstep.launcher.slurm.supervisor import supervise
 
-        raise typer.Exit(supervise(submission, batch))
+        raise CommandExit(supervise(submission, batch))
     _submit(submission, batch)
 
 
@@ -88,7 +89,7 @@ def _gpus(requested: str, gres_gpus: int) -> tuple[str, str]:
 
 
 def _resolve(
-    ctx: typer.Context, script: str | None, args: list[str] | None, batch: BatchOptions
+    ctx: click.Context, script: str | None, args: list[str] | None, batch: BatchOptions
 ) -> Submission:
     for name in _UNSUPPORTED:
         if name.replace("-", "_") in ctx.obj:

@@ -162,13 +162,13 @@ def test_torch_is_never_loaded_for_help(arguments: list[str]) -> None:
 def test_missing_cli_dependency_suggests_reinstalling(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(sys.modules, "typer", None)
+    monkeypatch.setitem(sys.modules, "click", None)
     monkeypatch.delitem(sys.modules, "keepstep.cli.main")
     with pytest.raises(SystemExit) as ended:
         main()
     assert ended.value.code == 2
     message = capsys.readouterr().err
-    assert "typer is missing" in message and "reinstall" in message and message.count("\n") == 1
+    assert "click is missing" in message and "reinstall" in message and message.count("\n") == 1
 
 
 def test_launcher_does_not_import_torch() -> None:

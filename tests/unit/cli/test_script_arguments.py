@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 
 import pytest
-import typer.main
 
 from keepstep.cli.main import app
 
@@ -24,7 +23,7 @@ def under_torchrun(words):
     "line", ["s -- --depth=2", "s a -- b", "s -- -- a", "-- s -- a", "s -- a -- b", "s --", "s", "s --help"]
 )
 def test_a_double_dash_is_dropped_where_torchrun_drops_it(name, line):
-    command = typer.main.get_command(app)
+    command = app
     for word in name.split():
         command = command.get_command(None, word)
     parsed = command.make_context(name, line.split())

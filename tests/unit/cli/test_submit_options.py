@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import click
 import pytest
-import typer
-from typer.main import get_command
 
-from keepstep.cli.submit.options import COMMAND, Script, ScriptArgs, resolve_submission
+from keepstep.cli.declaration import command
+from keepstep.cli.submit.options import Script, ScriptArgs, SubmitCommand, resolve_submission
 from keepstep.errors import UsageError
 from keepstep.platforms.api import Submission
 
@@ -20,13 +20,11 @@ def _project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def submission(line: str, *, shares_files: bool = True) -> Submission:
-    app = typer.Typer()
-
-    @app.command(**COMMAND)
-    def scheduler(ctx: typer.Context, script: Script = None, args: ScriptArgs = None) -> Submission:
+    @command(cls=SubmitCommand)
+    def scheduler(ctx: click.Context, script: Script = None, args: ScriptArgs = None) -> Submission:
         return resolve_submission(ctx, script, args, shares_files=shares_files)
 
-    found = get_command(app).main(line.split(), standalone_mode=False)
+    found = scheduler.main(line.split(), standalone_mode=False)
     assert isinstance(found, Submission)
     return found
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from markdown.extensions.toc import slugify
-from typer.main import get_command
 
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.main import COMMANDS, app, command_of
@@ -66,11 +65,10 @@ def accepted_flags(command: Any) -> set[str]:
 
 @pytest.mark.parametrize("path", [*PAGES, *sorted(ROOT.glob("examples/*.py"))], ids=relative)
 def test_command_lines_are_valid(path: Path) -> None:
-    group: Any = get_command(app)
     text = read(path).replace("\\\n", " ")
     wrong = []
     for name, rest in re.findall(r"(?:^ *|`|')keepstep ([a-z]+)\b([^`\n#|]*)", text, re.MULTILINE):
-        command = group.get_command(None, name)
+        command = app.get_command(None, name)
         # Arguments after a script, module or launcher belong to it, but `prove` also accepts its faults there.
         own, script, after = re.split(
             rf"( \S+\.py\b| -m \S+| (?:{'|'.join(LAUNCHERS)}) |$)", rest, maxsplit=1
