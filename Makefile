@@ -54,7 +54,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda pythons kubernetes demo demo-network test test-quick test-all test-first $(addprefix test-,$(FIRST_LANES) \
-	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench clean
+	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench record-release clean
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
@@ -81,6 +81,7 @@ help:
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
+	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
 
 venv: $(STAMP)
 
@@ -234,6 +235,9 @@ bench: venv
 	  CUDA_VENV="$(CUDA_VENV)" $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
 	done; \
 	if [ -n "$$failed" ]; then echo "failed or regressed:$$failed" >&2; exit 1; fi
+
+record-release: venv
+	$(RUN)/python -m tests.compat.record "$(COMMIT)" "$(VERSION)"
 
 clean:
 	rm -rf build .pytest_cache .mypy_cache .ruff_cache .hypothesis

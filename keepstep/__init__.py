@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from keepstep.model_aware.api import Run as Run
     from keepstep.model_aware.api import init as init
 
-__version__ = "0.3.0.dev0"
+__version__ = "0.4.0.dev0"
 __all__ = ["KeepstepError", "Run", "init"]
 
 

@@ -1,4 +1,4 @@
-"""Checkpoints that release 0.2.0 (commit 67ed780) wrote resume to the result of a run under torchrun."""
+"""Checkpoints that earlier releases wrote resume to the result of a run under torchrun."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, Untruste
 from keepstep.transparent.launch import Invocation
 from tests.compat import checkpoints
 from tests.compat.interface import cli, unpack
+from tests.compat.record import releases
 from tests.support.needs import needs
 
 SAVED_STEP, KILLED_STEP = 70, 84
@@ -32,9 +33,9 @@ as_recorded = needs(
 )
 
 
-@pytest.fixture
-def release(tmp_path: Path) -> Path:
-    return unpack("v0_2_0", tmp_path / "release")
+@pytest.fixture(params=[folder.name for folder in releases()[1:]])  # 0.1.0 had no checkpoints
+def release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    return unpack(request.param, tmp_path / "release")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""What releases 0.1.0 (commit 74ea4d5) and 0.2.0 (67ed780) offered still works. Only removals fail."""
+"""What earlier releases offered still works. Only removals fail."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from keepstep.client.step_reports import read_reports
 from keepstep.controller import verify_ledger
 from tests.compat import interface
 from tests.compat.interface import cli
+from tests.compat.record import releases
 from tests.support.waiting import wait_until
 
-RELEASES = ("v0_1_0", "v0_2_0")
+RELEASES = [folder.name for folder in releases()]
 since_0_2_0 = pytest.mark.parametrize("_in_a_copy", RELEASES[1:], indirect=True)
 
 
@@ -106,7 +107,7 @@ def test_controller_resumes_a_released_run_directory() -> None:
 @pytest.mark.usefixtures("prefork")
 def test_released_script_and_settings_run_with_the_same_outputs() -> None:
     released = read_reports(Path("run").rename("released"))
-    # Both releases' jobs may run at once, and jobs on one machine need different names.
+    # Several releases' jobs may run at once, and jobs on one machine need different names.
     assert_nothing_removed("live", interface.live(f"example-{secrets.token_hex(4)}"))
     # Injected faults do not count, and the report has keys for the causes and outcomes of those that do.
     interface.cli("guarantee correct run 1 --not-resolved --by test --because counted")

@@ -1,0 +1,159 @@
+"""Record a release for the compatibility tests: `make record-release COMMIT=... VERSION=...`.
+
+Checkpoints are signed, so paths cannot be removed from them afterwards. The release therefore runs in namespaces
+of its own, in which the host name and all paths are neutral, and the only network is loopback.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+
+from tests.compat.checkpoints import JOBS
+from tests.compat.command_lines import OUTCOMES_FILE, TEMPLATES_FILE
+from tests.support.waiting import wait_until
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+TIMEOUT_S = 1800
+COMMIT_FILE = "commit.txt"
+RECORDS = ("interface.txt", "*.tar.gz", "resumed-*.json", COMMIT_FILE, OUTCOMES_FILE, TEMPLATES_FILE)
+PRIVATE_FILES = ("token*", "controller.json", "dashboard.port", "kernel.txt", "stacks.txt")
+# Arguments: the scratch directory, Python's prefix, its site-packages, its name, and then the command.
+_ENTER = """
+mount --bind "$2" "$1/python"
+mount --bind "$3" "$1/packages"
+mount --rbind "$1" /srv
+test -d /srv/venv || "/srv/python/bin/$4" -m venv --without-pip /srv/venv
+mount --bind /srv/packages "/srv/venv/lib/$4/site-packages"
+hostname example
+ip link set lo up
+cd /srv/example
+shift 4
+exec env -i PATH=/srv/venv/bin:/usr/bin:/bin PYTHONPATH=/srv/keepstep HOME=/srv LANG=C.UTF-8 python "$@"
+"""
+
+
+def version_of(release: Path) -> list[int]:
+    return [int(number) for number in release.name.removeprefix("v").split("_")]
+
+
+def releases() -> list[Path]:
+    """Return the folders of the recorded releases, oldest first."""
+    return sorted((path.parent for path in HERE.glob("v*/interface.txt")), key=version_of)
+
+
+def record(commit: str, release: Path, scratch: Path) -> None:
+    """Run the code of `commit`, and add the records that the folder `release` lacks."""
+    work = scratch / "example"
+    for name in ("keepstep", "python", "packages", "example"):
+        (scratch / name).mkdir()
+    source = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=source, cwd=scratch / "keepstep", check=True)
+    shutil.copy(HERE / "command_lines.py", scratch)
+    is_new = release not in releases()
+    if is_new:
+        ignored = shutil.ignore_patterns(*RECORDS, "__pycache__")
+        shutil.copytree(releases()[-1], work, ignore=ignored, dirs_exist_ok=True)
+    if release.exists():
+        shutil.copytree(release, work, dirs_exist_ok=True)
+    inputs = list(work.iterdir())
+    if is_new:
+        _record_jobs(scratch, work)
+    _run(scratch, "/srv/command_lines.py")
+    (work / COMMIT_FILE).write_text(f"{commit}\n")
+    release.mkdir(exist_ok=True)
+    for path in {*inputs, *(path for pattern in RECORDS for path in work.glob(pattern))}:
+        if path.is_dir():
+            shutil.copytree(path, release / path.name, dirs_exist_ok=True)
+        else:
+            shutil.copy(path, release)
+
+
+def _record_jobs(scratch: Path, work: Path) -> None:
+    policy = subprocess.check_output(_python(scratch, "-m", "keepstep", "policy", "show"), timeout=TIMEOUT_S)
+    (work / "policy.toml").write_bytes(policy)
+    # These scripts depend on Keepstep's internals, so the release's own versions run.
+    _run(scratch, "/srv/keepstep/tests/compat/checkpoints.py")
+    _run(scratch, "/srv/keepstep/tests/compat/interface.py")
+    line = "-m keepstep controller --bind 127.0.0.1:0 --run interrupted --job example train.py"
+    with subprocess.Popen(_python(scratch, *line.split())) as controller:
+        try:
+            address = work / "interrupted/controller.json"
+            wait_until(address.exists, TIMEOUT_S, ended=lambda: controller.poll() is not None)
+            wait_until((work / "interrupted/job.json").exists, TIMEOUT_S)
+        finally:
+            controller.kill()
+    tokens = [path.read_text().strip() for path in work.rglob("token*")]
+    private = [*tokens, str(ROOT), str(scratch), sys.prefix]
+    # A shorter name occurs in binary data by chance.
+    if len(socket.gethostname()) > len("localhost"):
+        private.append(socket.gethostname())
+    pack(work / "runs.tar.gz", ["run", "interrupted", "transparent-*/run"], private)
+    saved = [f"{job}/{name}" for job in JOBS for name in ("checkpoints", "baseline?.txt")]
+    pack(work / "checkpoints.tar.gz", saved, private)
+
+
+def pack(target: Path, patterns: Iterable[str], private: list[str]) -> None:
+    """Archive files beside `target`, without secrets and host details. Exit if one has a `private` text."""
+
+    def checked(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        path = target.parent / member.name
+        if any(path.match(pattern) for pattern in PRIVATE_FILES):
+            return None
+        if member.isfile() and any(text.encode() in path.read_bytes() for text in private):
+            sys.exit(f"{member.name} has a token, or this machine's name or paths: nothing was recorded")
+        return member
+
+    with tarfile.open(target, "w:gz") as archive:
+        for pattern in patterns:
+            for path in sorted(target.parent.glob(pattern)):
+                archive.add(path, path.relative_to(target.parent), filter=checked)
+
+
+def _python(scratch: Path, *arguments: str) -> list[str]:
+    """Return a command that runs Python with the release in new namespaces."""
+    places = [str(scratch), sys.base_prefix, sysconfig.get_path("purelib")]
+    name = f"python{sysconfig.get_python_version()}"
+    return ["unshare", "--mount", "--uts", "--net", "sh", "-ec", _ENTER, "sh", *places, name, *arguments]
+
+
+def _run(scratch: Path, script: str) -> None:
+    if subprocess.run(_python(scratch, script), timeout=TIMEOUT_S).returncode:
+        sys.exit(f"{Path(script).name} failed: nothing was recorded")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("commit")
+    parser.add_argument("version")
+    given = parser.parse_args()
+    if not re.fullmatch(r"\d+\.\d+\.\d+", given.version):
+        sys.exit(f"VERSION must be three numbers, such as 0.3.0, not {given.version!r}")
+    lookup = ["git", "rev-parse", "--verify", "--quiet", f"{given.commit}^{{commit}}"]
+    commit = subprocess.run(lookup, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    if not commit:
+        sys.exit(f"COMMIT must be a commit of this repository, not {given.commit!r}")
+    release = HERE / f"v{given.version.replace('.', '_')}"
+    recorded = release / COMMIT_FILE
+    if recorded.exists() and recorded.read_text().strip() != commit:
+        sys.exit(f"release {given.version} is commit {recorded.read_text().strip()}, not {given.commit}")
+    if os.geteuid():
+        sys.exit("recording a release needs root, for its namespaces")
+    with tempfile.TemporaryDirectory() as scratch:
+        record(commit, release, Path(scratch))
+    print(f"recorded {release.relative_to(ROOT)}")
+
+
+if __name__ == "__main__":
+    main()
