@@ -168,7 +168,7 @@ def _init_protected(
     generation = session.await_rank(symmetric=symmetric)
     session.segment.enter(Phase.SETUP)
     groups = session.groups
-    register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"])
+    register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"], backend=backend)
     track_ddp_wrappers()
     track_joins()
     groups.connect_new = functools.partial(connect_new_group, session)

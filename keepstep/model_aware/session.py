@@ -35,6 +35,8 @@ def connect_new_group(session: Session, group: Any) -> None:
         session.store.set(f"{arrivals}{group.getRank()}", "1")
         session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
         connect_group(session, group)
+        if session.device_type == "cuda" and group.inner.needs_eager_setup:
+            group.inner.create_communicator()
     except (RuntimeError, ProtectionError, TimeoutError) as error:
         session.groups.abort(f"setup, group of ranks {group.ranks}: {error}")
         if session.groups.place is not ScriptPlace.SETUP:

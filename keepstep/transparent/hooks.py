@@ -31,12 +31,11 @@ from keepstep.transparent.collectives import foreign
 from keepstep.transparent.snapshot import autotuning, cuda_rules
 from keepstep.transparent.tensors import traits, zero
 from keepstep.transparent.warmup import Restored
+from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
 from keepstep.worker.process.patching import replace_function
-
-_BACKENDS = frozenset({"gloo", "nccl"})
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
@@ -235,15 +234,17 @@ def _select_gpu(optimizer: Optimizer) -> Callable[[], object]:
 
 def _obstacle(options: dict[str, Any]) -> str:
     """Return why a process group with these arguments cannot be protected, or an empty string."""
-    named = {part.rpartition(":")[2] for part in str(options.get("backend") or "gloo").lower().split(",")}
-    if unsupported := named - _BACKENDS:
+    named = names_in(options.get("backend") or "gloo")
+    if unsupported := named - SUPPORTED_BACKENDS:
         return f"Keepstep cannot reconnect the backend {unsupported.pop()}. Use gloo or nccl."
+    if options.get("enable_reconfigure"):
+        return "the script reconfigures its process groups itself. Remove enable_reconfigure=True."
     launched = launch.original().environment["WORLD_SIZE"]  # a script may overwrite the variable
     if (asked := options.get("world_size")) in (-1, None):
         asked = os.environ.get("WORLD_SIZE", launched)
     if int(asked) != int(launched):
         return "the world_size of init_process_group() differs from WORLD_SIZE."
-    return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or ""
+    return (nccl_name_among(named) and torch_internals.unavailable(torch_internals.NCCL)) or ""
 
 
 def _fix_composable_keys() -> None:

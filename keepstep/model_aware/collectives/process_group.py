@@ -15,6 +15,7 @@ import hashlib
 import threading
 import time
 import warnings
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 
@@ -41,6 +42,7 @@ from keepstep.model_aware.collectives.work import (
 )
 from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
 from keepstep.worker.groups import c10d_compat, fake_collectives
+from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest, names_in, nccl_name_among
 from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.forwarding import (
@@ -54,9 +56,10 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
 from keepstep.worker.process import error_classifier
 
-_BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
 MAX_ABORTED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
+# The NCCL backend that the running call of `new_group` has named, which PyTorch does not get to see.
+_named_nccl: ContextVar[str | None] = ContextVar("named_nccl", default=None)
 
 
 IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
@@ -95,7 +98,7 @@ class ElasticGroup(ForwardingGroup):
         # Over the inner group, if ranks span several nodes.
         self.network_barrier: NetworkBarrier | None = None
         self.flight_recorder: GroupRecorder | None = None
-        self.backend_options: Any = None  # the script's `pg_options`
+        self.nccl_request = NcclRequest()
         self.waiting = False  # the main thread is blocked on one of its operations
 
     @property
@@ -333,8 +336,11 @@ def _is_background_thread() -> bool:
     return thread is not threading.main_thread() and not isinstance(thread, threading._DummyThread)
 
 
-def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> None:
-    """Make torch build elastic groups for the backend name "keepstep"."""
+def register(
+    registry: GroupRegistry[ElasticGroup], *, devices: list[str], backend: str | None = None
+) -> None:
+    """Make torch build elastic groups for the backend name "keepstep". `backend` is the script's default."""
+    default_nccl_name = nccl_name_among(names_in(backend)) or "nccl"
 
     def create(options: Any, backend_options: Any = None) -> ElasticGroup:
         group = ElasticGroup(
@@ -344,7 +350,7 @@ def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> No
             options.group_rank,
             options.group_size,
         )
-        group.backend_options = backend_options
+        group.nccl_request = NcclRequest.of(_named_nccl.get() or default_nccl_name, backend_options)
         registry.add(group)
         return group
 
@@ -371,9 +377,9 @@ def _make_every_group_elastic() -> None:
     def new_group(
         ranks: Any = None, timeout: Any = None, backend: Any = None, *more: Any, **options: Any
     ) -> Any:
-        named = {part.rpartition(":")[2] for part in str(backend or BACKEND_NAME).lower().split(",")}
+        named = names_in(backend or BACKEND_NAME)
         if dist.get_backend() == BACKEND_NAME:
-            if unsupported := named - _BACKENDS:
+            if unsupported := named - SUPPORTED_BACKENDS - {BACKEND_NAME}:
                 raise UsageError(
                     f"dist.new_group(backend={backend!r}): Keepstep cannot reconnect {unsupported.pop()} "
                     "after a failure. Omit the backend argument."
@@ -381,6 +387,10 @@ def _make_every_group_elastic() -> None:
             backend = None
             if timeout is not None and isinstance(getattr(dist.group.WORLD, "inner", None), NcclGroup):
                 warnings.warn(IGNORED_TIMEOUT, stacklevel=3)
-        return original(ranks, timeout, backend, *more, **options)
+        token = _named_nccl.set(nccl_name_among(named))
+        try:
+            return original(ranks, timeout, backend, *more, **options)
+        finally:
+            _named_nccl.reset(token)
 
     c10d._new_group_with_tag = new_group

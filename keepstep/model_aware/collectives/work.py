@@ -163,8 +163,8 @@ class Operation:
         if isinstance(work, DeviceWork):
             # NCCL's future completes at the launch, and no commit barrier checks an aside's results.
             unchecked = self._group.registry.in_aside and self._name not in ("send", "recv")
-            work = None if unchecked else work.native
-        elif work is not None:
+            return None if unchecked else work.native_future()
+        if work is not None:
             self.awaited_in_cpp = True
         return None if work is None else work.get_future()
 

@@ -43,20 +43,27 @@ def _reset_fsdp(root: FSDPModule) -> None:
     state = root._get_fsdp_state()
     if not state._is_root:
         return  # None: it has never run. False: a submodule, which is reset through its root.
-    if torch_internals.BEFORE_2_13:
-        legacy_fsdp.reset_iteration(state)
-    else:
-        root.reset_iter_state()
-    # Neither call clears the interrupted step's gradients on unsharded parameters.
     assert isinstance(root, nn.Module)
-    for module in root.modules():
-        if not isinstance(module, FSDPModule):
-            continue
-        for group in legacy_fsdp.parameter_groups(module._get_fsdp_state()):
-            for parameter in group.fsdp_params:
-                parameter.unsharded_accumulated_grad = None
-                if hasattr(parameter, "_unsharded_param"):
-                    parameter._unsharded_param.grad = None
+    parameters = [
+        parameter
+        for module in root.modules()
+        if isinstance(module, FSDPModule)
+        for group in legacy_fsdp.parameter_groups(module._get_fsdp_state())
+        for parameter in group.fsdp_params
+    ]
+    # PyTorch 2.16 drops these too, but a rank that missed a committed update still has to apply them.
+    gradients = [parameter.sharded_param.grad for parameter in parameters]
+    if hasattr(root, "reset_iter_state"):
+        root.reset_iter_state()
+    else:
+        legacy_fsdp.reset_iteration(state)
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.sharded_param.grad = gradient
+        # Earlier releases keep the interrupted step's gradients on the unsharded parameters.
+        if hasattr(parameter, "_unsharded_param"):
+            parameter._unsharded_param.grad = None
+        if parameter.unsharded_accumulated_grad is not None:
+            parameter.unsharded_accumulated_grad = None
 
 
 def unsupported_reason() -> str | None:

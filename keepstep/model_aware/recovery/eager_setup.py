@@ -2,6 +2,7 @@
 
 All ranks of a group must take part in its first operation, but later batches may involve only some of them.
 After a recovery such a batch could be the first operation, and would wait forever for the other ranks.
+With PyTorch's rewritten backend that holds for every group; see `NcclRequest.needs_eager_setup`.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class EagerSetup:
     def create_communicators(self, store: dist.Store) -> None:
         """Call once all groups are connected. Raises RuntimeError, or what the store raises."""
         for key, inner in self._groups():
-            if store.check([key]) or not store.check([_KNOWN]):
+            if inner.needs_eager_setup or store.check([key]) or not store.check([_KNOWN]):
                 self._keys.add(key)
                 inner.create_communicator()
 

@@ -68,9 +68,9 @@ class DirectWork(dist.Work):
         return self._outputs
 
     def get_future(self) -> torch.futures.Future[Any]:
-        if (native := self._work.native) is not None:
-            with contextlib.suppress(RuntimeError):  # a batch may have none
-                future: torch.futures.Future[Any] = native.get_future()
+        with contextlib.suppress(RuntimeError):  # a batch may have none
+            future: torch.futures.Future[Any] | None = self._work.native_future()
+            if future is not None and self._work.is_success():
                 return future.then(self._observed) if self._observers else future
         self.wait()
         return completed_future(self._outputs)

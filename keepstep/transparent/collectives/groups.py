@@ -7,8 +7,9 @@ import functools
 import inspect
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -17,9 +18,12 @@ import torch.distributed.distributed_c10d as c10d
 
 from keepstep.transparent.collectives import channels
 from keepstep.worker.groups import c10d_compat
+from keepstep.worker.groups.backend_names import NcclRequest, nccl_name_among
 from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup, register_backend
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
+from keepstep.worker.process.devices import default_gpu_index
 from keepstep.worker.process.patching import replace_function
+from keepstep.worker.process.torch_internals import RELEASE
 
 RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]
 
@@ -33,11 +37,18 @@ class Mode(enum.Enum):
 
 
 class GroupSpec(NamedTuple):
-    """What it takes to connect a group. `options` are the script's `pg_options`."""
+    """What it takes to connect a group. One without `nccl` has only gloo."""
 
     key: str
-    uses_nccl: bool
-    options: Any = None
+    nccl: NcclRequest | None = None
+
+    @property
+    def uses_nccl(self) -> bool:
+        return self.nccl is not None
+
+    @property
+    def needs_eager_setup(self) -> bool:
+        return self.nccl is not None and self.nccl.needs_eager_setup(len(self.ranks))
 
     @property
     def ranks(self) -> Sequence[int]:
@@ -92,6 +103,13 @@ class LoggedGroup(ForwardingGroup):
     def set_timeout(self, timeout: timedelta) -> None:
         self._table.timeouts_s[self.spec.key] = timeout.total_seconds()
 
+    def _get_backend(self, device: torch.device) -> Any:
+        """Describe a backend that can be split, which pipelines ask for; see `patch_split_group`."""
+        view = super()._get_backend(device)
+        view.supports_splitting = True
+        view.options = SimpleNamespace(_timeout=timedelta(seconds=self._table.timeout_s(self.spec.key)))
+        return view
+
     def get_group_store(self) -> Any:
         return c10d._get_process_group_store(self)
 
@@ -127,14 +145,26 @@ class GroupTable:
         given_s = self.timeouts_s.get(key, 0.0)
         return given_s if given_s > 0 else OPERATION_TIMEOUT.total_seconds()
 
-    def create(self, ranks: Sequence[int], uses_nccl: bool, options: Any, timeout: timedelta) -> GroupSpec:
+    def create(self, ranks: Sequence[int], nccl: NcclRequest | None, timeout: timedelta) -> GroupSpec:
         """Add a group. All members create their groups in the same order, so they derive the same key."""
         text = channels.ranks_text(ranks)
-        spec = GroupSpec(f"{text}#{self._counts[text]}", uses_nccl, options)
+        spec = GroupSpec(f"{text}#{self._counts[text]}", nccl)
         self._counts[text] += 1
         self.timeouts_s[spec.key] = timeout.total_seconds()
         self.specs = {**self.specs, spec.key: spec}  # other threads may be iterating
         return spec
+
+    def eager_groups(self, batched: Collection[str]) -> list[str]:
+        """Return the groups whose communicators a recovery must create, given those that have `batched` sends.
+
+        Creating one blocks until all members do, so they are listed in an order that all ranks share.
+        """
+        return sorted(
+            key
+            for key, spec in self.specs.items()
+            if key in self.established
+            and (spec.needs_eager_setup or (key in batched and len(spec.ranks) > 2))
+        )
 
     def destroy(self, key: str) -> None:
         """Note that the script has destroyed a group."""
@@ -156,6 +186,11 @@ class GroupTable:
         groups = [[key, spec.uses_nccl] for key, spec in self.specs.items() if key not in self._destroyed]
         return {
             "groups": groups,
+            "nccl": {
+                key: [spec.nccl.name, spec.nccl.is_lazy]
+                for key, spec in self.specs.items()
+                if spec.nccl is not None and key not in self._destroyed
+            },
             "counts": dict(self._counts),
             "names": c10d._world.group_count,
             "timeouts": {
@@ -165,7 +200,12 @@ class GroupTable:
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Take on another process's table. Peers also need the groups that this script no longer refers to."""
-        self.specs = {key: self.specs.get(key) or GroupSpec(key, nccl) for key, nccl in state["groups"]}
+        requests = state.get("nccl", {})  # older checkpoints have none
+        specs = {}
+        for key, uses_nccl in state["groups"]:
+            nccl = NcclRequest(*requests.get(key, ())) if uses_nccl else None
+            specs[key] = self.specs.get(key) or GroupSpec(key, nccl)
+        self.specs = specs
         self.established = frozenset(self.specs)
         self._counts, self._destroyed = Counter(state["counts"]), set()
         self.timeouts_s = state.get("timeouts", self.timeouts_s)  # older checkpoints have none
@@ -173,37 +213,41 @@ class GroupTable:
 
 
 def replace_backends(
-    create: Callable[[Any, Any, bool], LoggedGroup], supports: Callable[[set[str]], bool]
+    create: Callable[[Any, NcclRequest | None], LoggedGroup], supports: Callable[[set[str]], bool]
 ) -> None:
-    """Make torch build groups with `create(options, pg_options, uses_nccl)`, but report the script's backend.
+    """Make torch build groups with `create(options, nccl)`, but report the script's backend.
 
     `supports` gets the names of a new group's backends. If it returns False, the group is PyTorch's own.
     """
     original = c10d._new_process_group_helper
-    uses_nccl = False
+    nccl_name: str | None = None
+
+    def create_group(options: Any, pg_options: Any = None) -> LoggedGroup:
+        return create(options, None if nccl_name is None else NcclRequest.of(nccl_name, pg_options))
 
     @functools.wraps(original)
     def new_process_group(
         size: int, rank: int, ranks: list[int], backend: str, *arguments: Any, **options: Any
     ) -> Any:
-        nonlocal uses_nccl
+        nonlocal nccl_name
         config = c10d.BackendConfig(dist.Backend(backend))
         names = set(map(str, config.get_device_backend_map().values()))
         if not supports(names):
             return original(size, rank, ranks, backend, *arguments, **options)
-        uses_nccl = "nccl" in names
+        nccl_name = nccl_name_among(names)
         device = options.pop("device_id", None)  # a bound device would make torch split communicators
         group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
         if isinstance(group, LoggedGroup):
             c10d._world.pg_map[group] = (backend, store)
             c10d._world.pg_backend_config[group] = str(config)
-            if device is not None and uses_nccl and not ranks:
+            binds_world = device is not None and group.spec.uses_nccl and not ranks
+            if binds_world or group.spec.needs_eager_setup:
                 eager = dist.BarrierOptions()
-                eager.device_ids = [device.index]
-                group.barrier(eager).wait()  # creates the communicator, as `device_id` asks
+                eager.device_ids = [default_gpu_index() if device is None else device.index]
+                group.barrier(eager).wait()  # creates the communicator, as PyTorch would
         return group, store
 
-    register_backend(lambda options, pg_options=None: create(options, pg_options, uses_nccl), ["cpu", "cuda"])
+    register_backend(create_group, ["cpu", "cuda"])
     c10d._new_process_group_helper = new_process_group  # type: ignore[assignment]
     c10d_compat.install(LoggedGroup)
 
@@ -239,7 +283,7 @@ def patch_split_group() -> None:
         given = inspect.signature(original).bind(parent, split_ranks, *more, **options).arguments
         own = next((ranks for ranks in split_ranks if parent.rank() in ranks), None)
         if own is None:
-            return dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.14" else None
+            return dist.GroupMember.NON_GROUP_MEMBER if RELEASE >= (2, 14) else None
         return dist.new_group(
             [parent.spec.ranks[rank] for rank in own],
             timeout=given.get("timeout") or timedelta(seconds=parent._table.timeout_s(parent.spec.key)),

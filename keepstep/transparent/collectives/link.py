@@ -21,7 +21,7 @@ from keepstep.transparent.collectives.groups import GroupSpec
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
-from keepstep.worker.groups.gloo import BACKEND, GlooFabric
+from keepstep.worker.groups.gloo import BACKEND, GlooFabric, set_backend_timeout
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.store import AgentStore, StoreAborted
@@ -133,7 +133,7 @@ class GenerationGroups:
         with store.connecting(f"group/{name}", size) as prefixed:
             limit_s = timeout_s(self.session, "connect")
             if spec.uses_nccl:
-                inner = self.fabric.connect(prefixed, rank, size, limit_s, spec.options)
+                inner = self.fabric.connect(prefixed, rank, size, limit_s, spec.nccl)
             else:
                 inner = GlooFabric.connect(self.fabric, prefixed, rank, size, limit_s)
                 inner._register_backend(torch.device("cuda"), BACKEND.GLOO, inner._get_backend(_CPU))
@@ -161,12 +161,11 @@ class GenerationGroups:
         """
         previous = self._unlogged_positions.setdefault(key, [])
         if timeout_s is not None and self._native_timeouts_s.get(key) != timeout_s:
-            self._native_timeouts_s[key], inner = timeout_s, self.inners[key]
-            backends = (
-                [inner.unguarded._get_backend(_CPU), inner.backend] if isinstance(inner, NcclGroup) else []
-            )
-            for backend in backends or [inner._get_backend(_CPU)]:
-                backend._set_default_timeout(timedelta(seconds=timeout_s))
+            self._native_timeouts_s[key] = timeout_s
+            if isinstance(inner := self.inners[key], NcclGroup):
+                inner.set_timeout(timedelta(seconds=timeout_s))
+            else:
+                set_backend_timeout(inner._get_backend(_CPU), timedelta(seconds=timeout_s))
         if (recorder := self.recorders.get(key)) is not None:
             for position in previous:  # only the latest ones count as open
                 recorder.ended(position)

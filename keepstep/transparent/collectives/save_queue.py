@@ -106,7 +106,7 @@ class SaveQueue:
 
     def __init__(self, group: LoggedGroup, log: CollectiveLog, table: GroupTable, issuer: Issuer) -> None:
         self._group, self._log, self._table, self._issuer = group, log, table, issuer
-        self._spec = GroupSpec(f"{group.spec.key}/saves", uses_nccl=False)
+        self._spec = GroupSpec(f"{group.spec.key}/saves")
         self.released = 0
         self.saves: list[tuple[SaveFuture, PackedArguments | None]] = []
         self._arguments: dict[int, dict[str, Any]] = {}  # the script's own objects, for the first attempt

@@ -49,6 +49,7 @@ from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
+from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
 from keepstep.worker.groups.gloo import wait_until_idle
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
 from keepstep.worker.groups.store import AgentStore
@@ -180,7 +181,7 @@ class Collectives:
         torch.accelerator.synchronize = extended(torch.accelerator.synchronize)
 
     def _supports(self, backends: set[str]) -> bool:
-        supported = {"gloo", "nccl"} if self._session.device_type == "cuda" else {"gloo"}
+        supported = SUPPORTED_BACKENDS if self._session.device_type == "cuda" else {"gloo"}
         if backends - supported - {"fake"}:
             self._issuer.lasting_problems["backend"] = Problem(
                 "dist.new_group()",
@@ -189,15 +190,15 @@ class Collectives:
             )
         return backends <= supported
 
-    def create_group(self, options: Any, pg_options: Any, uses_nccl: bool) -> LoggedGroup:
+    def create_group(self, options: Any, nccl: NcclRequest | None) -> LoggedGroup:
         """Return a new group. torch calls this on its members, with a `_DistributedBackendOptions`."""
         ranks = list(options.global_ranks_in_group) or range(options.group_size)
         with self._log.lock:
-            spec = self._table.create(ranks, uses_nccl, pg_options, options.timeout)
+            spec = self._table.create(ranks, nccl, options.timeout)
             dispatcher = self._issuer.dispatcher  # without one, `start_replay` connects the group
         if dispatcher is not None and not self._session.groups.warming_up:
             self._connect_new_group(dispatcher.link, spec)
-        if not (self._session.groups.warming_up or uses_nccl):  # as with gloo, wait for the other members
+        if nccl is None and not self._session.groups.warming_up:  # as with gloo, wait for the other members
             self._await_members(spec.key)
         group = LoggedGroup(spec, options, self._issuer.issue, self._table)
         self._kept.append(group)
@@ -399,7 +400,7 @@ class Collectives:
             mismatch = next(filter(None, map(self._agreement.mismatch, log.entries())), "")
             if not mismatch:
                 specs = [spec for spec in table.specs.values() if spec is not table.world]
-                eager = [key for key in self._batched & table.established if len(table.specs[key].ranks) > 2]
+                eager = table.eager_groups(self._batched)
                 self._issuer.dispatcher = Dispatcher(link, log, plan, eager)
                 log.lock.notify_all()
         if mismatch:

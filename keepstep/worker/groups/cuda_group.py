@@ -15,27 +15,35 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from keepstep.errors import ProtectionError, UsageError
+from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_work import Communicators, DeviceWork
+from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, set_backend_timeout
 from keepstep.worker.groups.work import outputs_of
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "
     "Keep collectives outside the graph, or set KEEPSTEP_DISABLE=1."
 )
+SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
+_SCRIPT_OPTIONS = ("is_high_priority_stream", "config", "encryption_psk")
+_MESSAGES = ("send", "recv")
 _NCCL_SUCCESS, _NCCL_IN_PROGRESS = 0, 7
-_LOADED_LIBRARIES = ctypes.CDLL(None)
+LOADED_LIBRARIES = ctypes.CDLL(None)
 _INDEX_TYPES = (torch.int32, torch.int64)
 _ALL_TO_ALL = ("alltoall", "alltoall_base", "all_to_all_single")
 _CALLER_DEPTH = 8  # stack frames between a launch and the caller of the outer group
 
 
-class _Call(NamedTuple):
+class NcclCall(NamedTuple):
+    """An operation to launch, and the handle that its caller has got."""
+
     name: str
     arguments: tuple[Any, ...]
     options: dict[str, Any]
@@ -43,20 +51,63 @@ class _Call(NamedTuple):
 
 
 class NcclGroup:
-    """Has the collectives of a ProcessGroup. Those on CUDA tensors return a `DeviceWork`."""
+    """Has the collectives of a ProcessGroup. Those on CUDA tensors return a `DeviceWork`.
+
+    This class uses PyTorch's earlier NCCL backend. `Nccl2Group` adapts it to the rewritten one.
+
+    Args:
+        group: A connected group that has only gloo.
+    """
+
+    _work_type = DeviceWork
 
     def __init__(
-        self, fabric: Communicators, group: dist.ProcessGroup, backend: Any, store: dist.Store
+        self, fabric: Communicators, group: dist.ProcessGroup, request: NcclRequest, store: dist.Store
     ) -> None:
-        self._fabric, self._group, self._store = fabric, group, store
-        self.backend = backend
+        self._fabric = fabric
+        self._group = group
+        self._request = request
+        self._store = store
+        self._arrivals = dist.PrefixStore("first-use", store)
+        self._timeout = OPERATION_TIMEOUT
+        self._has_pair_communicators = True
+        self.backend: Any = None  # has the communicator of all ranks
         self.in_rendezvous = self.connecting = False
-        self.has_batched_sends = False
+        self.needs_eager_setup = request.needs_eager_setup(group.size())
+        self.has_batched_sends = False  # or other sends on the communicator of all ranks
         self._connected: set[str] = set()
         self._communicator = 0  # NCCL's handle
         self._launching = threading.Lock()
-        self._batch: list[_Call] | None = None
-        self._setup_calls: list[_Call] = []  # keeps their tensors allocated
+        self._batch: list[NcclCall] | None = None
+        self._setup_calls: list[NcclCall] = []  # keeps their tensors allocated
+
+    def attach_backend(self) -> None:
+        """Add NCCL to the group. Call once, before its first use. Creates no communicator."""
+        group = self._group
+        store = dist.PrefixStore("nccl", self._store)
+        self.backend = dist.ProcessGroupNCCL(store, group.rank(), group.size(), self._backend_options())
+        group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
+
+    def _backend_options(self) -> Any:
+        options = dist.ProcessGroupNCCL.Options()
+        if isinstance(requested := self._request.options, dist.ProcessGroupNCCL.Options):
+            for name in _SCRIPT_OPTIONS:
+                if hasattr(requested, name):
+                    setattr(options, name, getattr(requested, name))
+        options._timeout = self._timeout
+        options.config.blocking = 0  # blocking setup has no timeout
+        return options
+
+    @property
+    def backends(self) -> list[Any]:
+        """The NCCL backends that exist so far."""
+        return [] if self.backend is None else [self.backend]
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Make gloo and NCCL apply `timeout` to later operations."""
+        self._timeout = timeout
+        for backend in (self._group._get_backend(torch.device("cpu")), *self.backends):
+            set_backend_timeout(backend, timeout)
 
     @property
     def unguarded(self) -> dist.ProcessGroup:
@@ -85,8 +136,8 @@ class NcclGroup:
         # `eager_connect_single_device` would also change which communicator unbatched sends use.
         rank, device = self._group.rank(), self._fabric.device
         self._setup_calls = [
-            _Call(name, ([torch.zeros(1, device=device)], rank, 0), {}, DeviceWork(self._fabric))
-            for name in ("send", "recv")
+            NcclCall(name, ([torch.zeros(1, device=device)], rank, 0), {}, self._work_type(self._fabric))
+            for name in _MESSAGES
         ]
         self._connect_and_enqueue(self._setup_calls, grouped=True)
 
@@ -103,7 +154,7 @@ class NcclGroup:
         if name in _ALL_TO_ALL[1:] and len(arguments) > 3:
             arguments = _with_split_sizes(arguments, self._group.size())
         try:
-            call = _Call(name, arguments, options, self._new_work(name, arguments, tensor))
+            call = NcclCall(name, arguments, options, self._new_work(name, arguments, tensor))
             if self._batch is None:
                 self._launch([call], grouped=False)
             else:
@@ -115,15 +166,15 @@ class NcclGroup:
 
     def _new_work(self, name: str, arguments: tuple[Any, ...], tensor: torch.Tensor) -> DeviceWork:
         if not self._fabric.retries_steps:
-            return DeviceWork(self._fabric)
+            return self._work_type(self._fabric)
         if name == "broadcast" and _is_ddp_broadcast():
             # DDP copies the result into the model's buffers, which a replacement may copy from this rank.
-            return DeviceWork(self._fabric, preserved=tensor)
+            return self._work_type(self._fabric, preserved=tensor)
         # An invalid index would trip a device assert, which no process survives.
         indices = not name.startswith("allreduce") and any(
             output.dtype in _INDEX_TYPES for output in outputs_of(name, arguments)
         )
-        return DeviceWork(self._fabric, needs_host_wait=indices)
+        return self._work_type(self._fabric, needs_host_wait=indices)
 
     @contextlib.contextmanager
     def batch(self) -> Iterator[None]:
@@ -143,16 +194,16 @@ class NcclGroup:
         finally:
             self._batch = None
 
-    def _launch(self, calls: list[_Call], *, grouped: bool) -> None:
+    def _launch(self, calls: list[NcclCall], *, grouped: bool) -> None:
         self._fabric.may_hold_unsent_data = True
-        if grouped and any(call.name in ("send", "recv") for call in calls):
+        if any(call.name in _MESSAGES and not self._uses_pair_communicator(call, grouped) for call in calls):
             self.has_batched_sends = True
             if self._group.size() > 2:
                 # The batch may wait for a neighbor that first needs the communicator for another batch.
                 self.create_communicator()
         self._connect_and_enqueue(calls, grouped=grouped)
 
-    def _connect_and_enqueue(self, calls: list[_Call], *, grouped: bool) -> None:
+    def _connect_and_enqueue(self, calls: list[NcclCall], *, grouped: bool) -> None:
         needed = {one for call in calls for one in self._connections(call, grouped)}
         if new := [one for one in needed if one[0] not in self._connected]:
             self._rendezvous(new)
@@ -161,12 +212,12 @@ class NcclGroup:
             try:
                 self._fabric.check()
                 reached = torch.cuda.current_stream(self._fabric.device).record_event()
-                native = self._enqueue_group(calls) if grouped else self._enqueue(calls[0])
+                native = self._enqueue_calls(calls, grouped=grouped)
             finally:
                 self.connecting = False
         for call in calls:
             call.work.native, call.work.reached = native, reached
-            call.work.is_message = call.name in ("send", "recv")
+            call.work.is_message = call.name in _MESSAGES
             self._fabric.note_launch(call.work)
         if any(key == "communicator" for key, _ in new):
             with contextlib.suppress(AttributeError, RuntimeError), torch.cuda.device(self._fabric.device):
@@ -175,18 +226,26 @@ class NcclGroup:
     def has_error(self) -> bool:
         """Ask NCCL about the communicator of all ranks. Never call this during or after an abort.
 
-        PyTorch stops asking once it has seen ncclInProgress, which any launch on a nonblocking communicator shows.
+        The earlier backend stops asking once it has seen ncclInProgress, which any launch on a nonblocking
+        communicator shows. The rewritten one asks only once a second.
         """
-        state, query = ctypes.c_int(), getattr(_LOADED_LIBRARIES, "ncclCommGetAsyncError", None)
+        state, query = ctypes.c_int(), getattr(LOADED_LIBRARIES, "ncclCommGetAsyncError", None)
         if not self._communicator or query is None:
             return False
         query(ctypes.c_void_p(self._communicator), ctypes.byref(state))
         return state.value not in (_NCCL_SUCCESS, _NCCL_IN_PROGRESS)
 
-    def _enqueue(self, call: _Call) -> Any:
+    def _uses_pair_communicator(self, call: NcclCall, grouped: bool) -> bool:
+        return call.name in _MESSAGES and not grouped and self._has_pair_communicators
+
+    def _enqueue_calls(self, calls: list[NcclCall], *, grouped: bool) -> Any:
+        """Launch the calls, and return PyTorch's handle. The caller holds `_launching`."""
+        return self._enqueue_group(calls) if grouped else self._enqueue(calls[0])
+
+    def _enqueue(self, call: NcclCall) -> Any:
         return getattr(self._group, call.name)(*call.arguments, **call.options)
 
-    def _enqueue_group(self, calls: list[_Call]) -> Any:
+    def _enqueue_group(self, calls: list[NcclCall]) -> Any:
         self._group._start_coalescing(self._fabric.device)
         try:
             for call in calls:
@@ -195,14 +254,15 @@ class NcclGroup:
             native = self._group._end_coalescing(self._fabric.device)
         return native
 
-    def _connections(self, call: _Call, grouped: bool) -> Iterator[tuple[str, int]]:
+    def _connections(self, call: NcclCall, grouped: bool) -> Iterator[tuple[str, int]]:
         """Yield what NCCL must have connected for `call`, each with the number of ranks that take part."""
         rank, size = self._group.rank(), self._group.size()
-        if call.name in ("send", "recv"):
+        if call.name in _MESSAGES:
             pair = (rank, call.arguments[1]) if call.name == "send" else (call.arguments[1], rank)
-            yield f"{'grouped' if grouped else 'single'}/{pair[0]}-{pair[1]}", len(set(pair))
-            if not grouped:
-                return  # PyTorch uses a communicator of the two ranks
+            is_on_pair = self._uses_pair_communicator(call, grouped)
+            yield f"{'pair' if is_on_pair else 'shared'}/{pair[0]}-{pair[1]}", len(set(pair))
+            if is_on_pair:
+                return
         elif call.name in _ALL_TO_ALL:
             yield "all-to-all", size
         elif call.name in ("gather", "scatter"):
@@ -214,9 +274,10 @@ class NcclGroup:
         started_s, self.in_rendezvous = time.monotonic(), True
         try:
             for key, _ in connections:
-                self._store.add(key, 1)
+                self._arrivals.add(key, 1)
             for key, ranks in connections:
-                while self._store.add(key, 0) < ranks:  # a blocking request would lock out other threads
+                # A blocking request would lock out other threads.
+                while self._arrivals.add(key, 0) < ranks:
                     self._fabric.check()
                     self._fabric.aborting.wait(min(1.0, 0.002 + (time.monotonic() - started_s) / 10))
                 self._connected.add(key)
@@ -229,9 +290,14 @@ class NcclGroup:
         """Abort the group's communicators, including one that a concurrent launch is creating."""
         torch.cuda.set_device(self._fabric.device)
         if self._launching.locked():
-            with contextlib.suppress(RuntimeError):
-                self.backend.abort()  # the launch may be blocked on a full queue
+            self._interrupt_launch()
         with self._launching:
+            for backend in self.backends:
+                backend.abort()
+
+    def _interrupt_launch(self) -> None:
+        """Release a launch on another thread, which may be blocked on a full queue."""
+        with contextlib.suppress(RuntimeError):
             self.backend.abort()
 
 

@@ -28,6 +28,8 @@ class Communicators(Protocol):
 
     def check_device(self) -> None: ...
 
+    def wait_aborted(self) -> None: ...
+
     def aborted_on_device(self) -> torch.Tensor: ...
 
     def wait_for_event(self, event: Any) -> None: ...
@@ -65,7 +67,7 @@ class DeviceWork:
             if self.event is not None:
                 self.event.wait(stream)
             elif (native := self.native) is not None:
-                native.block_current_stream()  # after an error, `wait` would abort the communicator
+                self._order_stream(native)
                 self._restore_if_aborted()
                 self._outcome = native.get_future_result()
                 self.event, self.native = stream.record_event(), None
@@ -73,6 +75,14 @@ class DeviceWork:
             self._fabric.fail(error)
             self._restore_if_aborted()
         self._fabric.check()
+
+    def _order_stream(self, native: Any) -> None:
+        native.block_current_stream()  # after an error, `wait` would abort the communicator
+
+    def native_future(self) -> Any:
+        """Return PyTorch's future of the outputs, or None once a stream has waited. It completes at the launch."""
+        native = self.native
+        return None if native is None else native.get_future()
 
     def _restore_if_aborted(self) -> None:
         if self._preserved is not None:
@@ -98,8 +108,9 @@ class DeviceWork:
             return True
         try:
             if (native := self.native) is not None:
-                if completed := bool(native.is_completed()):
-                    self._note_error(native)
+                completed = bool(native.is_completed())
+                if completed and self._has_failed(native):
+                    fabric.fail(RuntimeError(ASYNCHRONOUS_ERROR))
                 return completed
             return self.event is not None and bool(self.event.query())
         except RuntimeError as error:
@@ -110,11 +121,10 @@ class DeviceWork:
         """Like `is_completed`, but also true if only other kernels keep the waiting stream from the result."""
         return self.is_completed() or (self._outcome is not None and self._outcome.done())
 
-    def _note_error(self, native: Any) -> None:
-        """Tell the fabric if PyTorch has completed the operation with an error, while its kernel still waits."""
+    def _has_failed(self, native: Any) -> bool:
+        """Return whether PyTorch has completed the operation with an error, while its kernel still waits."""
         outcome = native.get_future_result()
-        if outcome.done() and outcome.value():
-            self._fabric.fail(RuntimeError(ASYNCHRONOUS_ERROR))
+        return bool(outcome.done() and outcome.value())
 
     def confirm(self) -> bool:
         """Return whether the result is known to be valid, without waiting. No stream has to wait for it then."""

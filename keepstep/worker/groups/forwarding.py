@@ -11,6 +11,7 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.worker.groups import c10d_compat, fake_collectives
+from keepstep.worker.process.torch_internals import RELEASE
 
 IN_LOADER_WORKER = (
     "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
@@ -20,7 +21,7 @@ IN_LOADER_WORKER = (
 
 BACKEND_NAME = "keepstep"
 _WITH_SPLIT_SIZES = frozenset({"all_to_all_single", "alltoall_base"})
-_ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
+_ACCEPTS_STORE = RELEASE >= (2, 14)  # before, that constructor rejects subclasses
 
 
 def register_backend(create: Callable[..., ForwardingGroup], devices: list[str]) -> None:
@@ -72,6 +73,9 @@ class ForwardingGroup(dist.ProcessGroup):
 
     def _get_backend(self, device: torch.device) -> Any:
         return c10d_compat.BackendView(device)
+
+    def get_backend(self, device: torch.device) -> Any:
+        return self._get_backend(device)
 
     def start_batch(self, count: int | None = None) -> None:
         """Hold back this thread's next `count` operations, or all up to `_end_coalescing`, to launch them together."""

@@ -110,6 +110,13 @@ def _allow_open_files(count: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
+    """Set the timeout of a native backend's later operations."""
+    # Older backends have only the private method. The rewritten NCCL backend has only the public one.
+    setter = getattr(backend, "_set_default_timeout", None) or backend.set_timeout
+    setter(timeout)
+
+
 class GlooFabric:
     """The gloo device of one generation, shared by all its groups: one listener, one event loop."""
 
@@ -144,7 +151,7 @@ class GlooFabric:
     ) -> dist.ProcessGroup:
         """Return a connected inner group. gloo raises RuntimeError if a peer does not connect in time.
 
-        `requested` is the script's `pg_options`, which only NCCL uses.
+        `requested` is an `NcclRequest`, which gloo ignores.
         """
         _allow_open_files(_FILES_PER_PEER * size)
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
@@ -152,7 +159,7 @@ class GlooFabric:
         options._timeout = timedelta(seconds=connect_timeout_s)
         with batch_threads():
             backend = dist.ProcessGroupGloo(store, rank, size, options)
-        backend._set_default_timeout(OPERATION_TIMEOUT)
+        set_backend_timeout(backend, OPERATION_TIMEOUT)
         group = dist.ProcessGroup(store, rank, size)
         group._register_backend(torch.device("cpu"), BACKEND.GLOO, backend)
         group._set_default_backend(BACKEND.GLOO)

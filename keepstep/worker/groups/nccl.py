@@ -17,15 +17,18 @@ import torch
 import torch.distributed as dist
 
 from keepstep.errors import ProtectionError
+from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, DeviceWork
-from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, GlooFabric
+from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.nccl2 import Nccl2Group
 
 # Must be set before the first group is created.
 ENVIRONMENT = {
     # PyTorch's watchdog must record errors, but neither abort communicators nor exit a surviving rank.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_BLOCKING_WAIT": "0",
+    # The rewritten backend ignores the next four.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
@@ -35,7 +38,6 @@ ENVIRONMENT = {
     "NCCL_RUNTIME_CONNECT": "0",
     "NCCL_NVLS_ENABLE": "0",
 }
-SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 POLL_S, _MAX_POLL_S = 0.0001, 0.005
 # An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
 ABORT_DELAY_S = 0.05
@@ -77,16 +79,12 @@ class NcclFabric(GlooFabric):
     ) -> Any:
         """Return an inner group with both backends. NCCL's communicators are created on first use."""
         group = super().connect(store, rank, size, connect_timeout_s)
-        options = dist.ProcessGroupNCCL.Options()
-        if isinstance(requested, dist.ProcessGroupNCCL.Options):
-            options.is_high_priority_stream = requested.is_high_priority_stream
-            options.config = requested.config
-        options._timeout = OPERATION_TIMEOUT
-        options.config.blocking = 0  # blocking setup has no timeout
-        backend = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
-        group._register_backend(self.device, BACKEND.NCCL, backend)
-        self.groups.append(NcclGroup(self, group, backend, dist.PrefixStore("first-use", store)))
-        return self.groups[-1]
+        request = requested or NcclRequest()
+        group_type = Nccl2Group if request.selects_nccl2 else NcclGroup
+        inner = group_type(self, group, request, store)
+        inner.attach_backend()
+        self.groups.append(inner)
+        return inner
 
     # ---- errors ---------------------------------------------------------------------------------
 
@@ -110,7 +108,8 @@ class NcclFabric(GlooFabric):
 
     def collect_errors(self) -> None:
         """Record what PyTorch's watchdog has found. Makes no CUDA call."""
-        if not self.failure and any(group.backend.get_error().name != "SUCCESS" for group in self.groups):
+        backends = (backend for group in self.groups for backend in group.backends)
+        if not self.failure and any(backend.get_error().name != "SUCCESS" for backend in backends):
             self.failure = ASYNCHRONOUS_ERROR
 
     def aborted_on_device(self) -> torch.Tensor:

@@ -63,6 +63,13 @@ def shown_gpu(device_id: torch.device | int | None) -> torch.device:
     return torch.device("cuda", 0 if torch.cuda.device_count() == 1 else None)  # type: ignore[arg-type]
 
 
+def default_gpu_index() -> int:
+    """Return the GPU that the script uses, or else the one to which PyTorch's rewritten NCCL backend binds a group."""
+    if has_current_context():
+        return torch.cuda.current_device()
+    return local_cuda_device().index % torch.cuda.device_count()
+
+
 def gpu_of(optimizer: torch.optim.Optimizer) -> torch.device | None:
     """Return the GPU of an optimizer's first parameter that is on one."""
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])

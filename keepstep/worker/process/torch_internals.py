@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import re
 import sys
 from dataclasses import dataclass
 from typing import Any
@@ -17,7 +18,7 @@ from typing import Any
 import torch
 
 SUPPORTED = "2.13"  # the recommended release
-SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14")
+SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
 
 
 def release() -> str:
@@ -25,7 +26,9 @@ def release() -> str:
     return ".".join(torch.__version__.split(".")[:2])
 
 
-BEFORE_2_13 = release() in ("2.10", "2.11", "2.12")
+# Comparing `torch.__version__` itself would put a pre-release, such as NVIDIA's 2.14.0a0, before its release.
+RELEASE = tuple(int(number) for number in re.findall(r"\d+", torch.__version__)[:2])
+BEFORE_2_13 = RELEASE < (2, 13)
 
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _MESH = "torch.distributed.device_mesh.DeviceMesh"

@@ -15,6 +15,7 @@ from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
 from keepstep.wire.messages import DumpStacks
 from keepstep.worker.groups import nccl
+from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
@@ -50,7 +51,7 @@ def start_session(
 def configure_nccl(session: Session) -> None:
     """Export the NCCL settings that recovery requires."""
     setup_s = math.ceil(timeout_s(session, "communicator"))
-    for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
+    for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, SETUP_TIMEOUT: str(setup_s)}):
         session.log(notice)
 
 

@@ -19,8 +19,9 @@ from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR
-from keepstep.worker.groups.nccl import SETUP_TIMEOUT, NcclFabric
+from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 

@@ -116,7 +116,7 @@ def connect_group(session: Session, group: Any) -> None:
             group.getRank(),
             group.size(),
             timeouts.timeout_s(session, "connect"),
-            group.backend_options,
+            group.nccl_request,
         )
     group.connected(inner, session.segment.generation)
     if session.local_barrier is None:  # on a single node, the agent sees every rank's exit

@@ -14,6 +14,7 @@
 #include <utility>
 
 Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations, stub_kernels;
+Variable stub_launch_blocks, stub_queries_after_abort;
 
 using namespace stub;
 namespace fs = std::filesystem;
@@ -89,6 +90,7 @@ ncclResult_t launch_group() {
   std::thread([=, device = current_device()] {
     cudaSetDevice(device);
     std::this_thread::sleep_for(std::chrono::microseconds(200));
+    poll_until([&] { return !stub_launch_blocks || operations[0].comm->aborted; });
     enqueue(operations);
     change_state(ncclInProgress, ncclSuccess);
   }).detach();
@@ -205,8 +207,45 @@ ncclResult_t ncclCommInitRank(ncclComm_t* handle, int size, ncclUniqueId id, int
   return ncclCommInitRankConfig(handle, size, id, rank, nullptr);
 }
 
+// All ranks pass the same identifiers in the same order, so the first one is enough.
+ncclResult_t ncclCommInitRankScalable(ncclComm_t* handle, int size, int rank, int count, ncclUniqueId* ids,
+                                      ncclConfig_t* config) {
+  return count < 1 ? ncclInvalidArgument : ncclCommInitRankConfig(handle, size, ids[0], rank, config);
+}
+
+// Ranks of one color form a communicator, ordered by their keys and then by their ranks in the parent.
+ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* handle, ncclConfig_t* config) try {
+  struct Choice {
+    int color, key;
+    ncclUniqueId id;
+  } own{color, key, {}}, other;
+  ncclGetUniqueId(&own.id);
+  std::string tag = "split" + std::to_string(parent->splits++);
+  for (int peer = 0; peer < parent->size; peer++) parent->post(tag, peer, reinterpret_cast<char*>(&own), sizeof own);
+  std::map<std::pair<int, int>, ncclUniqueId> members;
+  for (int peer = 0; peer < parent->size; peer++) {
+    parent->receive_into(tag, peer, reinterpret_cast<char*>(&other), sizeof other);
+    if (other.color == color) members[{other.key, peer}] = other.id;
+  }
+  *handle = nullptr;
+  if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
+  int rank = std::distance(members.begin(), members.find({key, parent->rank}));
+  return ncclCommInitRankConfig(handle, members.size(), members.begin()->second, rank, config);
+} catch (Aborted) {
+  return ncclInternalError;
+}
+
+// Registration only makes transfers faster.
+ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** handle) {
+  *handle = buffer;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
+
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
   if (!comm) return ncclInvalidArgument;
+  if (comm->aborted && !comm->revoked) stub_queries_after_abort++;
   *state = comm->aborted ? ncclSuccess : comm->state.load();
   return ncclSuccess;
 }
@@ -215,7 +254,16 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;  // PyTorch passes null when it aborts a communicator twice
   comm->aborted = true;
+  comm->revoked = false;
   if (stub_abort_waits) drain(comm);
+  return ncclSuccess;
+}
+
+// Ends all unfinished operations like an abort, but the handle stays valid.
+ncclResult_t ncclCommRevoke(ncclComm_t comm, int flags) {
+  if (!comm || flags) return ncclInvalidArgument;
+  comm->revoked = true;
+  comm->aborted = true;
   return ncclSuccess;
 }
 

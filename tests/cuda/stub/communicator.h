@@ -15,10 +15,11 @@ struct ncclComm {
   bool nonblocking = false;
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> aborted{false};
+  std::atomic<bool> revoked{false};  // aborted, but not freed
   stub::Tasks tasks;
 
   // Operations are matched between ranks by these sequence numbers.
-  int64_t collectives = 0;
+  int64_t collectives = 0, splits = 0;
   std::map<int, int64_t> sends, receives;
 
   // These run on an operation's thread. Waiting for a missing peer ends only with an abort.

@@ -11,13 +11,16 @@ import torch
 import torch.distributed as dist
 
 from keepstep.model_aware.api import Run
+from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.gloo import GlooFabric
 
 
 def test_cpu_tensors_use_gloo() -> None:
     fabric = GlooFabric("127.0.0.1")
-    group: Any = NcclGroup(Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), None, dist.HashStore())
+    group: Any = NcclGroup(
+        Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), NcclRequest(), dist.HashStore()
+    )
     total = torch.ones(1)
     running = group.allreduce([total], dist.AllreduceOptions())
     assert isinstance(running, dist.distributed_c10d.Work) and running.wait() and float(total) == 1.0

@@ -1,0 +1,68 @@
+"""The backend names that Keepstep can reconnect, and which of PyTorch's two NCCL backends each one selects."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from keepstep.worker.process.torch_internals import RELEASE
+
+# PyTorch 2.14 has a preview of the rewritten backend, which is not supported.
+_HAS_NCCL2 = RELEASE >= (2, 15) and hasattr(dist, "ProcessGroupNCCL2")
+# Where the earlier backend is not built, its class is an alias of the rewritten one.
+_HAS_LEGACY = getattr(dist, "ProcessGroupNCCL", None) is not getattr(dist, "ProcessGroupNCCL2", None)
+
+NCCL_NAMES = frozenset({"nccl"})
+if _HAS_NCCL2:
+    NCCL_NAMES |= {"nccl2", "nccl-lazy"}
+if _HAS_LEGACY and RELEASE >= (2, 14):
+    NCCL_NAMES |= {"nccl-legacy"}
+SUPPORTED_BACKENDS = NCCL_NAMES | {"gloo"}
+
+
+def names_in(backend: object) -> set[str]:
+    """Return the backends in a string such as "nccl" or "cpu:gloo,cuda:nccl"."""
+    return {part.rpartition(":")[2] for part in str(backend).lower().split(",")}
+
+
+def nccl_name_among(names: Iterable[str]) -> str | None:
+    """Return the name that selects an NCCL backend, if there is one."""
+    return min(NCCL_NAMES.intersection(names), default=None)
+
+
+class NcclRequest(NamedTuple):
+    """The NCCL backend that a script has asked for.
+
+    Attributes:
+        name: One of NCCL_NAMES.
+        is_lazy: The script wants the communicator to be created at its first use.
+        options: The script's `pg_options`.
+    """
+
+    name: str = "nccl"
+    is_lazy: bool = False
+    options: Any = None
+
+    @classmethod
+    def of(cls, name: str, pg_options: Any) -> NcclRequest:
+        """Return the request that these arguments of a new group make."""
+        return cls(name, getattr(pg_options, "lazy_init", False), pg_options)
+
+    @property
+    def selects_nccl2(self) -> bool:
+        """Whether PyTorch would build its rewritten backend."""
+        if self.name != "nccl":
+            return self.name != "nccl-legacy"
+        opts_out = _HAS_LEGACY and os.environ.get("TORCH_DIST_USE_NCCL2") == "0"
+        return _HAS_NCCL2 and not opts_out
+
+    def needs_eager_setup(self, size: int) -> bool:
+        """Return whether a group of `size` ranks needs its communicator before the script uses it.
+
+        All ranks take part in creating a communicator. The rewritten backend does that when the group is created,
+        so a script's first operation may be a send that involves only two of them.
+        """
+        return size > 2 and self.selects_nccl2 and not self.is_lazy

@@ -1,0 +1,156 @@
+"""An inner group on `ProcessGroupNCCL2`, the backend that "nccl" selects since PyTorch 2.15.
+
+It differs from the earlier backend in these ways:
+
+- The constructor creates the communicator, on one GPU and within the timeout of an operation.
+- Single sends use the communicator of all ranks. Only "nccl-lazy" has one for each pair.
+- After an error, waiting for an operation no longer makes the stream wait, although its kernel is still running.
+- An operation has a plain pointer to its backend.
+- `abort()` frees the communicator even while a launch on another thread polls it.
+
+Its `reconfigure()` is not used. That mode makes the watchdog revoke a communicator at the first error, which would
+release invalid data to the script and to the peers before Keepstep has marked the generation as failed. Its abort
+hooks only announce what `get_error()` returns, and the monitor polls that four times as often as they can run.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.errors import ProtectionError
+from keepstep.worker.groups.backend_names import NcclRequest
+from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, SETUP_TIMEOUT, NcclCall, NcclGroup
+from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
+from keepstep.worker.groups.gloo import BACKEND
+
+_NCCL_REVOKE_DEFAULT = 0
+
+
+class Nccl2Work(DeviceWork):
+    """An operation that keeps its backend alive, and notices when PyTorch has not made a stream wait for it."""
+
+    backend: Any = None
+
+    def _order_stream(self, native: Any) -> None:
+        # In PyTorch 2.15, `block_current_stream` launches a spinning kernel. This backend's `wait` never aborts.
+        try:
+            native.wait()
+        except RuntimeError as error:
+            self._fail_unordered(error)
+            raise
+
+    def native_future(self) -> Any:
+        native = self.native  # another thread may drop it
+        future = super().native_future()
+        if future is not None and self._has_failed(native):
+            self._fail_unordered(RuntimeError(ASYNCHRONOUS_ERROR))
+        return future
+
+    def _has_failed(self, native: Any) -> bool:
+        # The watchdog marks an operation as ended before it completes the future that tells why.
+        return self.backend.get_error().name != "SUCCESS" or super()._has_failed(native)
+
+    def _fail_unordered(self, error: RuntimeError) -> None:
+        """Report an operation whose kernel may write to its outputs until the abort, unordered with any stream."""
+        self._fabric.fail(error)
+        if self._fabric.retries_steps:  # the script continues, and will reuse that memory
+            self._fabric.wait_aborted()
+
+
+class Nccl2Group(NcclGroup):
+    """Creates each backend at its first use, when the GPU is known and the peers have met in the store."""
+
+    _work_type = Nccl2Work
+
+    def __init__(
+        self, fabric: Communicators, group: dist.ProcessGroup, request: NcclRequest, store: dist.Store
+    ) -> None:
+        super().__init__(fabric, group, request, store)
+        # PyTorch's own wrapper for this name cannot be used. It names a pair's communicator by how many the
+        # process has created so far, on which a survivor and a replacement disagree.
+        self._has_pair_communicators = request.name == "nccl-lazy"
+        self._pairs: dict[int, Any] = {}  # backends by peer
+
+    def attach_backend(self) -> None:
+        """Do nothing: the backend's constructor would wait for the peers."""
+
+    @property
+    def backends(self) -> list[Any]:
+        return [*super().backends, *self._pairs.copy().values()]
+
+    @property
+    def unguarded(self) -> dist.ProcessGroup:
+        self.create_communicator()
+        return self._group
+
+    def _enqueue_calls(self, calls: list[NcclCall], *, grouped: bool) -> Any:
+        if self._uses_pair_communicator(calls[0], grouped):
+            return self._enqueue_on_pair(calls[0])
+        if self.backend is None:
+            self._create_shared_backend()
+        self._assign(calls, self.backend)
+        return super()._enqueue_calls(calls, grouped=grouped)
+
+    def _enqueue_on_pair(self, call: NcclCall) -> Any:
+        tensors, peer, tag = call.arguments
+        rank = self._group.rank()
+        members = sorted({rank, peer})
+        if peer not in self._pairs:
+            name = f"nccl/{members[0]}-{members[-1]}"
+            self._pairs[peer] = self._create_backend(name, members.index(rank), len(members))
+        self._assign([call], self._pairs[peer])
+        return getattr(self._pairs[peer], call.name)(tensors, members.index(peer), tag)
+
+    def _assign(self, calls: list[NcclCall], backend: Any) -> None:
+        """Give the calls their backend. Raises RuntimeError if an abort has begun, which may have missed it."""
+        self._fabric.check()
+        for call in calls:
+            assert isinstance(call.work, Nccl2Work)
+            call.work.backend = backend
+
+    def _create_shared_backend(self) -> None:
+        rank = self._group.rank()
+        size = self._group.size()
+        self.backend = self._create_backend("nccl", rank, size)
+        # Other threads may be using the present group for CPU tensors, and adding a backend is not thread-safe.
+        group = dist.ProcessGroup(self._store, rank, size)
+        cpu = torch.device("cpu")
+        group._register_backend(cpu, BACKEND.GLOO, self._group._get_backend(cpu))
+        group._set_default_backend(BACKEND.GLOO)
+        group.bound_device_id = self._fabric.device
+        group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
+        self._gloo_group = self._group  # a forked child is kept from freeing gloo through this object
+        self._group = group
+
+    def _create_backend(self, name: str, rank: int, size: int) -> Any:
+        """Return a connected backend. Raises RuntimeError if the peers do not connect within the setup timeout."""
+        options = self._backend_options()
+        options._timeout = timedelta(seconds=float(os.environ[SETUP_TIMEOUT]))
+        store = dist.PrefixStore(name, self._store)
+        try:
+            backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)  # type: ignore[attr-defined]
+        except (ProtectionError, TimeoutError) as error:
+            raise RuntimeError(f"communicator setup: {error}") from None
+        backend.set_timeout(self._timeout)
+        return backend
+
+    def abort(self) -> None:
+        if self._pairs:  # one abort can block behind the kernels of another communicator
+            torch.cuda.set_device(self._fabric.device)
+            self._interrupt_launch()
+        super().abort()
+
+    def _interrupt_launch(self) -> None:
+        """Revoke the communicators, which ends their operations but frees nothing."""
+        revoke = getattr(LOADED_LIBRARIES, "ncclCommRevoke", None)
+        if revoke is None:
+            return  # if the launch stays blocked, the abort misses its deadline and the worker is replaced
+        for backend in self.backends:
+            if communicator := backend._comm_ptr():
+                revoke(ctypes.c_void_p(communicator), _NCCL_REVOKE_DEFAULT)
