@@ -6,6 +6,7 @@ Readings that a device does not support are skipped. Limits come from the device
 from __future__ import annotations
 
 import math
+import ctypes
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -74,8 +75,10 @@ class Gpu:
 def readings(nvml: Any, gpu: Gpu) -> Iterator[Reading]:
     """Yield all readings of one GPU. Raises NVMLError if the GPU is lost."""
 
-    def query(call: Callable[..., Any], *arguments: Any) -> Any:
-        """Call an NVML function. Return None if the device or driver does not support it."""
+    def query(call: Callable[..., Any] | None, *arguments: Any) -> Any:
+        """Call an NVML function. Return None if the device, the driver or nvidia-ml-py lacks it."""
+        if call is None:
+            return None
         try:
             return call(*arguments)
         except nvml.NVMLError as error:
@@ -90,10 +93,11 @@ def readings(nvml: Any, gpu: Gpu) -> Iterator[Reading]:
         yield _flag("row_remap_failed", rows[3], "critical")
         yield _counted(gpu, "rows_correctable", {"": rows[0]})
         yield _counted(gpu, "rows_uncorrectable", {"": rows[1]})
-    status = nvml.c_nvmlEccSramErrorStatus_v1_t()
-    status.version = nvml.nvmlEccSramErrorStatus_v1
-    if query(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
-        yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
+    if hasattr(nvml, "nvmlDeviceGetSramEccErrorStatus"):
+        status = nvml.c_nvmlEccSramErrorStatus_v1_t()
+        status.version = nvml.nvmlEccSramErrorStatus_v1
+        if query(nvml.nvmlDeviceGetSramEccErrorStatus, handle, ctypes.byref(status)) is not None:
+            yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
     if (reasons := query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
         yield _flag("clocks_thermal", reasons & HEAT, "warn")
         yield _flag("clocks_power", reasons & POWER_BRAKE, "warn")
@@ -123,14 +127,14 @@ def recovery_action(nvml: Any, gpu: Gpu) -> str:
 
 
 def _temperatures(nvml: Any, handle: Any, query: Callable[..., Any]) -> Iterator[Reading]:
-    value = query(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
+    value = query(getattr(nvml, "nvmlDeviceGetTemperatureV", None), handle, nvml.NVML_TEMPERATURE_GPU)
     if value is None:  # an older driver
         value = query(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
     if value is not None:
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
         limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
         if not limit:  # newer devices report only the margin to the limit
-            margin = query(nvml.nvmlDeviceGetMarginTemperature, handle)
+            margin = query(getattr(nvml, "nvmlDeviceGetMarginTemperature", None), handle)
             limit = None if margin is None else value + margin
         yield _temperature(value, limit, "")
     fields = query(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])

@@ -89,7 +89,9 @@ class Graph:
         return linalg.cg(laplacian.tocsr(), target, rtol=1e-7, maxiter=_MAX_CG_STEPS, M=jacobi.tocsr())[0]
 
     def _matrix(self, forward: Floats, backward: Floats) -> sparse.csr_array:
-        rows, columns = np.concatenate([self.first, self.second]), np.concatenate([self.second, self.first])
+        # In SciPy 1.12, `dijkstra` takes only 32-bit indices.
+        rows = np.concatenate([self.first, self.second], dtype=np.int32)
+        columns = np.concatenate([self.second, self.first], dtype=np.int32)
         return sparse.csr_array(
             (np.concatenate([forward, backward]), (rows, columns)), shape=(self.size,) * 2
         )

@@ -28,6 +28,9 @@ from keepstep.core.devices import visible_devices
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.sources.nvml import NvmlSource
 from keepstep.monitor.source import NotHereError, Place
+import pynvml
+for name in os.environ.get("ABSENT", "").split():
+    delattr(pynvml, name)
 source = NvmlSource(Place("n0", int(os.environ.get("SLOTS", 2)), visible_devices(os.environ.get("VISIBLE"))))
 now_s = 0.0
 for line in sys.stdin:
@@ -139,6 +142,15 @@ HEALTHY = {
     "replays": 40,
     "memory_used": 93,
 }
+
+
+def test_old_binding_gives_all_other_readings(machine: Machine, tmp_path: Path, library: Path) -> None:
+    absent = "nvmlDeviceGetTemperatureV nvmlDeviceGetMarginTemperature nvmlDeviceGetSramEccErrorStatus"
+    expected = readings_of(machine.read(gpus=1, **gpu(0, **HEALTHY)), "gpu0")
+    del expected["ecc_sram_threshold"]
+    old = Machine(tmp_path, library, ABSENT=absent)
+    with old.process:
+        assert readings_of(old.read(gpus=1, **gpu(0, **HEALTHY)), "gpu0") == expected
 
 
 def test_healthy_gpu_reports_only_info(machine: Machine) -> None:
