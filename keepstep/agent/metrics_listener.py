@@ -1,4 +1,4 @@
-"""An optional HTTP server for GET /metrics, on uvicorn.
+"""An optional HTTP server for GET /metrics.
 
 Requests are limited in time and size. They need one of the job's tokens, unless loopback clients are
 exempted.
@@ -7,12 +7,12 @@ exempted.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import ipaddress
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from http import HTTPStatus
 
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address
@@ -21,9 +21,6 @@ from keepstep.wire.auth import read_token, same_token
 REQUEST_TIMEOUT_S = 5.0
 MAX_REQUEST_BYTES = 16 << 10
 MAX_CONNECTIONS = 16
-
-log = logging.getLogger(__name__)
-log.setLevel(logging.ERROR)  # uvicorn warns about each malformed request, so clients could flood the log
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +42,7 @@ class MetricsListener:
         self._token, self._read_token = token, read_token(token)
         self._text = text
         self._content_type = content_type
+        self._connections: set[asyncio.Task[None]] = set()
         self.url = ""
 
     async def run(self) -> None:
@@ -52,62 +50,70 @@ class MetricsListener:
         if self._address is None:
             return
         host, port = self._address.host, self._address.port
-        new_protocol = await asyncio.to_thread(self._protocol_factory)
         try:
-            server = await asyncio.get_running_loop().create_server(new_protocol, host, port)
+            server = await asyncio.start_server(self._accept, host, port, limit=MAX_REQUEST_BYTES)
         except OSError as error:
             why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
             raise UsageError(f"--metrics-port {port} on {host} {why}") from None
         self.url = f"http://{format_address(*server.sockets[0].getsockname()[:2])}/metrics"
-        async with server:
-            await server.serve_forever()
+        try:
+            await asyncio.Future()
+        finally:
+            server.close()
+            for task in self._connections:
+                task.cancel()
 
-    def _protocol_factory(self) -> Callable[[], asyncio.Protocol]:
-        """Import and configure the HTTP server. The imports are slow, so call this off the event loop."""
-        from starlette.requests import Request
-        from starlette.responses import PlainTextResponse
-        from uvicorn import Config
-        from uvicorn.protocols.http.h11_impl import H11Protocol
-        from uvicorn.server import ServerState
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._connections) >= MAX_CONNECTIONS:
+            writer.transport.abort()
+            return
+        task = asyncio.create_task(self._serve(reader, writer))
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
 
-        async def app(scope: Any, receive: Any, send: Any) -> None:
-            request = Request(scope)
-            if not self._is_authorized(request.headers.get("authorization", ""), scope["client"]):
-                challenge = {"WWW-Authenticate": "Bearer"}
-                response = PlainTextResponse("this job's token is missing or wrong\n", 401, challenge)
-            elif request.method not in ("GET", "HEAD"):
-                response = PlainTextResponse("only GET\n", 405, {"Allow": "GET, HEAD"})
-            elif scope["path"] != "/metrics":
-                response = PlainTextResponse("only /metrics is here\n", 404)
-            else:
-                response = PlainTextResponse(self._text(), 200, {"Content-Type": self._content_type})
-            response.headers["Connection"] = "close"
-            await response(scope, receive, send)
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer one request and close the connection."""
+        writer.transport.set_write_buffer_limits(0)  # `drain` then waits for the last byte
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                head = await reader.readuntil(b"\r\n\r\n")
+                writer.write(self._respond(head, writer.get_extra_info("peername")))
+                await writer.drain()
+        except (OSError, EOFError, asyncio.LimitOverrunError):
+            pass  # the client has left, or has exceeded a limit
+        finally:
+            writer.transport.abort()
 
-        class LimitedProtocol(H11Protocol):
-            received_bytes = 0
+    def _respond(self, head: bytes, peer: tuple[str, int]) -> bytes:
+        """Return the response to the head of a request."""
+        import h11  # not at the top, because every launch command imports this module
 
-            def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-                super().connection_made(transport)
-                self.logger = log
-                self.loop.call_later(REQUEST_TIMEOUT_S, transport.abort)
-                if len(self.connections) > MAX_CONNECTIONS:
-                    transport.abort()
-
-            def data_received(self, data: bytes) -> None:
-                self.received_bytes += len(data)
-                if self.received_bytes > MAX_REQUEST_BYTES:
-                    self.transport.abort()
-                else:
-                    super().data_received(data)
-
-        # With proxy headers, a client could change the address that the loopback exemption checks.
-        config = Config(
-            app, http=LimitedProtocol, ws="none", lifespan="off", log_config=None, proxy_headers=False
+        connection = h11.Connection(h11.SERVER)
+        connection.receive_data(head)
+        request = None
+        with contextlib.suppress(h11.RemoteProtocolError):
+            request = connection.next_event()
+        headers = {"content-type": "text/plain; charset=utf-8", "connection": "close"}
+        if not isinstance(request, h11.Request):
+            status, body = 400, b"invalid request\n"
+        elif not self._is_authorized(
+            dict(request.headers).get(b"authorization", b"").decode("latin-1"), peer
+        ):
+            status, body = 401, b"this job's token is missing or wrong\n"
+            headers["www-authenticate"] = "Bearer"
+        elif request.method not in (b"GET", b"HEAD"):
+            status, body = 405, b"only GET\n"
+            headers["allow"] = "GET, HEAD"
+        elif request.target.partition(b"?")[0] != b"/metrics":
+            status, body = 404, b"only /metrics is here\n"
+        else:
+            status, body = 200, self._text()
+            headers["content-type"] = self._content_type
+        headers["content-length"] = str(len(body))
+        response = h11.Response(
+            status_code=status, reason=HTTPStatus(status).phrase, headers=[*headers.items()]
         )
-        config.load()
-        state = ServerState()
-        return lambda: LimitedProtocol(config, state, {})
+        return connection.send(response) + (b"" if head.startswith(b"HEAD ") else body)
 
     def _is_authorized(self, authorization: str, peer: tuple[str, int]) -> bool:
         if (

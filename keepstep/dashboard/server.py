@@ -15,7 +15,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import FileResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 
 from keepstep.client.job import Job, controller_of, post
@@ -53,7 +53,9 @@ class Dashboard:
                 *(_document_route(f"/api/{name}", getattr(self._documents, name)) for name in DOCUMENTS),
                 *(Route(f"/api/{name}", self._act, methods=["POST"]) for name in ACTIONS),
             ],
-            middleware=[Middleware(Guard, token, is_private(listener), self._on_viewed)],
+            middleware=[
+                Middleware(Guard, token=token, loopback_only=is_private(listener), on_viewed=self._on_viewed)
+            ],
             exception_handlers={HTTPException: error_response, KeepstepError: _unavailable},
         )
         self._server = Server(app, listener)
@@ -92,8 +94,8 @@ class Dashboard:
 
 
 def _file_route(url: str, path: Path) -> Route:
-    async def file(request: Request) -> Response:
-        return FileResponse(path, media_type=_MEDIA_TYPES[path.suffix])
+    def file(request: Request) -> Response:  # Starlette runs this in a thread
+        return Response(path.read_bytes(), media_type=_MEDIA_TYPES[path.suffix])
 
     return Route(url, file)
 

@@ -21,7 +21,7 @@ from typing import Any
 from keepstep.cli.main import COMMANDS, command_of
 from tests.prefork.forking import fork_commands
 
-LAZY_IMPORTS = ("uvicorn.protocols.http.h11_impl", "uvicorn.lifespan.off", "keepstep.controller.api.server")
+LAZY_IMPORTS = ("keepstep.controller.api.server",)
 # Add this to a script's environment to fork it from a process that has imported torch.
 WITH_TORCH = {"TEST_WITH_TORCH": "1"}
 

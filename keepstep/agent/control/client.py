@@ -8,16 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import inspect
 import logging
 import random
 import sys
 import termios
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidMessage
+from websockets import connect
+from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from keepstep.agent.control.outbox import Outbox
 from keepstep.core.events import Event, WorkerSuspected
@@ -27,6 +28,9 @@ from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_relative_time
 from keepstep.wire.tls import TlsFiles, explain
+
+if TYPE_CHECKING:
+    from websockets.asyncio.client import ClientConnection
 
 CONNECT_TIMEOUT_S = 5.0
 NEXT_ADDRESS_S = 0.25  # delay before also trying a host's next address (RFC 8305, section 8)
@@ -155,7 +159,7 @@ class ControllerConnection:
                 if current is None or current.cancelling():
                     raise
                 log.debug("the controller's address changed")
-            except (OSError, TimeoutError, InvalidHandshake, InvalidMessage) as error:
+            except (OSError, TimeoutError, InvalidHandshake) as error:
                 self._report_error(error)
             except WireError as error:
                 log.error("invalid message from the controller: %s", error)
@@ -178,9 +182,8 @@ class ControllerConnection:
             self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
     async def _run_connection(self) -> None:
-        async with connect(
+        async with connect_directly(
             self._url,
-            proxy=None,  # connect directly, ignoring http_proxy
             compression=None,
             max_size=MAX_FRAME_BYTES,
             open_timeout=CONNECT_TIMEOUT_S,
@@ -293,6 +296,13 @@ class ControllerConnection:
             self._outbox.done(*tickets)
             if not len(self._outbox):
                 self._idle.set()
+
+
+def connect_directly(url: str, **options: Any) -> connect:
+    """Open a WebSocket without the environment's proxy, which websockets uses since version 15."""
+    if "proxy" in inspect.signature(connect).parameters:
+        options["proxy"] = None
+    return connect(url, **options)
 
 
 def _descriptor(transport: asyncio.BaseTransport) -> int:

@@ -131,7 +131,8 @@ class RequireToken:
         await self._app(scope, receive, send)
 
     def _reject(self, request: Request) -> Response | None:
-        if self._open_metrics and request.url.path == "/metrics" and _is_loopback_client(request):
+        # Older versions of Starlette let the Host header change `request.url.path`.
+        if self._open_metrics and request.scope["path"] == "/metrics" and _is_loopback_client(request):
             return None
         scheme, _, presented = request.headers.get("authorization", "").partition(" ")
         # Always compare both, to avoid a timing side channel.
@@ -153,7 +154,11 @@ class RequireToken:
 
 def _is_loopback_client(request: Request) -> bool:
     """Return whether the client connects from a loopback address. That includes other users of this machine."""
+    if request.client is None:
+        return False
+    # A proxy on this machine connects from a loopback address too, but names its own client.
+    forwarded = " ".join(request.headers.getlist("x-forwarded-for")).replace(",", " ").split()
     try:
-        return request.client is not None and ipaddress.ip_address(request.client.host).is_loopback
+        return all(ipaddress.ip_address(host).is_loopback for host in (request.client.host, *forwarded))
     except ValueError:
         return False

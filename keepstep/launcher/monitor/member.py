@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
+from typing import TYPE_CHECKING
 
-from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, WebSocketException
 
+from keepstep.agent.control.client import connect_directly
 from keepstep.client.connect import NotReachable, probe_controller
 from keepstep.config.addresses import Endpoint
 from keepstep.config.monitor import ProberOptions
@@ -25,6 +26,9 @@ from keepstep.launcher.monitor.protocol import (
     unpack,
 )
 from keepstep.monitor.network.probing.process import ProberProcess
+
+if TYPE_CHECKING:
+    from websockets.asyncio.client import ClientConnection
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 ADMISSION_TIMEOUT_S = 30.0
@@ -90,9 +94,8 @@ class MonitoredHost:
 
     async def _serve(self, prober: ProberProcess) -> None:
         tls = self._options.trust.tls
-        async with connect(
+        async with connect_directly(
             f"{'ws' if tls is None else 'wss'}://{self._collector}{PATH}",
-            proxy=None,
             compression=None,
             max_size=MAX_MESSAGE_BYTES,
             ping_interval=PING_S,

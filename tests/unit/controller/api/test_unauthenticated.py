@@ -12,7 +12,7 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
-from keepstep.controller.api import server as unauthenticated
+from keepstep.controller.api import asgi as unauthenticated
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
 from keepstep.core import events as evt

@@ -1,0 +1,302 @@
+"""HTTP and WebSocket behaviour of the server's connections, with and without TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Route, WebSocketRoute
+from websockets.exceptions import ConnectionClosed, InvalidHandshake
+
+from keepstep.agent.control.client import connect_directly
+from keepstep.controller.agents.connection import ON_AUTHENTICATED
+from keepstep.controller.api import asgi
+from keepstep.controller.api.app import RequireToken
+from keepstep.controller.api.server import Server, bind
+from keepstep.wire.framing import MAX_FRAME_BYTES
+from tests.support.certificates import Authority
+from tests.support.waiting import wait_until_async
+
+CLOSE = "Connection: close"
+LARGE = bytes(8 << 20)  # more than the sockets' buffers hold
+UPGRADE = (
+    "Upgrade: websocket",
+    "Connection: Upgrade",
+    "Sec-WebSocket-Version: 13",
+    f"Sec-WebSocket-Key: {'A' * 22}==",
+)
+
+
+def head(line, *headers):
+    return "\r\n".join([f"{line} HTTP/1.1", "Host: x", *headers, "", ""]).encode()
+
+
+class EchoSite:
+    """A server that echoes bodies and messages while `proceed` is set."""
+
+    def __init__(self, tls, wrap):
+        self.proceed = asyncio.Event()
+        self.proceed.set()
+        self.entered = asyncio.Event()
+        self.ended = asyncio.Queue()
+        self.writers = []
+        self.context = tls and tls.client()
+        routes = [
+            Route("/", self.echo_body, methods=["GET", "POST"]),
+            Route("/metrics", self.echo_body),
+            Route("/bug", lambda request: 1 / 0),
+            WebSocketRoute("/socket", self.echo_messages),
+        ]
+        listener = bind("127.0.0.1", 0)
+        self.address = listener.getsockname()
+        self.server = Server(wrap(Starlette(routes=routes)), listener, tls=tls)
+
+    async def echo_body(self, request):
+        body = await request.body() if request.method == "POST" else b"page"
+        self.entered.set()
+        await self.proceed.wait()
+        return Response(body)
+
+    async def echo_messages(self, socket):
+        await socket.accept()
+        socket.scope["state"][ON_AUTHENTICATED]()
+        await self.proceed.wait()
+        while (message := await socket.receive())["type"] == "websocket.receive":
+            await socket.send({**message, "type": "websocket.send"})
+        self.ended.put_nowait((message["code"], message.get("reason")))
+
+    async def send(self, data):
+        reader, writer = await asyncio.open_connection(*self.address, ssl=self.context)
+        self.writers.append(writer)
+        writer.write(data)
+        return reader
+
+    async def ask(self, data):
+        return await (await self.send(data)).read()
+
+    def connect(self, path="/socket"):
+        url = self.server.url.replace("http", "ws", 1) + path
+        return connect_directly(url, ssl=self.context, max_size=None)
+
+
+@pytest.fixture(scope="module", params=["plain", "tls"])
+def tls(request, tmp_path_factory):
+    return (
+        Authority(tmp_path_factory.mktemp("asgi") / "tls").issue("node") if request.param == "tls" else None
+    )
+
+
+@pytest.fixture
+def run(tls, caplog):
+    """Runs a scenario, and checks that the server logs only the expected messages."""
+
+    def run_scenario(scenario, *, wrap=lambda app: app, logged=()):
+        async def main():
+            site = EchoSite(tls, wrap)
+            site.server.start()
+            await asyncio.wait_for(scenario(site), 60)
+            for writer in site.writers:
+                writer.close()
+            await site.server.stop()
+            await wait_until_async(lambda: not site.server.unauthenticated)
+
+        asyncio.run(main())
+        assert caplog.messages == list(logged)
+
+    return run_scenario
+
+
+@pytest.mark.parametrize(
+    ("request_bytes", "status", "body"),
+    [
+        pytest.param(b"GET / HTTP/1.0\r\n\r\n", 200, b"page", id="HTTP 1.0"),
+        pytest.param(head("HEAD /", CLOSE), 200, b"", id="HEAD"),
+        pytest.param(head("GET /%6detrics?a=b", CLOSE), 200, b"page", id="quoted path"),
+        pytest.param(head("GET /", "Upgrade: h2c", CLOSE), 200, b"page", id="other upgrade"),
+        pytest.param(head("POST /", CLOSE, f"Content-Length: {len(LARGE)}") + LARGE, 200, LARGE, id="large"),
+        pytest.param(
+            head("POST /no", CLOSE, f"Content-Length: {len(LARGE)}") + LARGE,
+            404,
+            b"Not Found",
+            id="unread body",
+        ),
+        pytest.param(
+            head("POST /", CLOSE, "Transfer-Encoding: chunked") + b"1\r\na\r\n1\r\nb\r\n0\r\n\r\n",
+            200,
+            b"ab",
+            id="chunks",
+        ),
+        pytest.param(
+            head("POST /", "Transfer-Encoding: chunked") + b"z\r\n", 400, b"Bad Request", id="bad chunk"
+        ),
+        pytest.param(b"nonsense\r\n\r\n", 400, b"Bad Request", id="bad head"),
+        pytest.param(b"G" * (asgi.MAX_HEAD_BYTES + 1), 400, b"Bad Request", id="long head"),
+        pytest.param(head("GET /socket", *UPGRADE[:-1]), 400, b"Bad Request", id="no key"),
+    ],
+)
+def test_request_gets_its_response(run, request_bytes, status, body):
+    async def scenario(site):
+        response_head, _, received = (await site.ask(request_bytes)).partition(b"\r\n\r\n")
+        assert int(response_head.split()[1]) == status
+        assert received == body
+
+    run(scenario)
+
+
+def test_pipelined_requests_are_answered_in_order(run):
+    async def scenario(site):
+        answer = await site.ask(head("GET /") + head("HEAD /no") + head("PUT /", CLOSE))
+        assert [part[:3] for part in answer.split(b"HTTP/1.1 ")[1:]] == [b"200", b"404", b"405"]
+
+    run(scenario)
+
+
+def test_waiting_client_is_asked_for_its_body(run):
+    async def scenario(site):
+        reader = await site.send(head("POST /", CLOSE, "Expect: 100-continue", "Content-Length: 2"))
+        assert (await reader.readline()).startswith(b"HTTP/1.1 100")
+        site.writers[0].write(b"ab")
+        assert (await reader.read()).endswith(b"ab")
+
+    run(scenario)
+
+
+def test_application_error_is_logged(run):
+    async def scenario(site):
+        assert (await site.ask(head("GET /bug"))).startswith(b"HTTP/1.1 500")
+
+    run(scenario, logged=["a request failed"])
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [head("GET /"), head("POST /", "Content-Length: 2"), head("GET /socket", *UPGRADE)],
+    ids=["idle", "body", "ping"],
+)
+def test_silent_client_is_disconnected(run, monkeypatch, sent):
+    monkeypatch.setattr(asgi, "REQUEST_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(asgi, "PING_S", 0.05)
+
+    async def scenario(site):
+        with contextlib.suppress(ConnectionResetError):
+            await site.ask(sent)
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_deadlines_spare_responsive_clients(run, monkeypatch):
+    monkeypatch.setattr(asgi, "REQUEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(asgi, "PING_S", 1.0)
+
+    async def scenario(site):
+        async with site.connect() as socket:
+            site.proceed.clear()
+            reader = await site.send(head("GET /", CLOSE))
+            await asyncio.sleep(2.2)
+            site.proceed.set()
+            assert (await reader.read()).endswith(b"page")
+            await (await socket.ping())
+
+    run(scenario)
+
+
+def test_stop_lets_a_request_finish(run):
+    async def scenario(site):
+        async with site.connect() as socket:
+            site.proceed.clear()
+            reader = await site.send(head("GET /"))
+            await site.entered.wait()
+            stopping = asyncio.create_task(site.server.stop())
+            await socket.wait_closed()
+            assert socket.close_code == 1012
+        site.proceed.set()
+        assert (await reader.read()).endswith(b"page")
+        await stopping
+
+    run(scenario)
+
+
+def test_stop_aborts_a_request_that_hangs(run, monkeypatch):
+    monkeypatch.setattr("keepstep.controller.api.server._STOP_TIMEOUT_S", 0.05)
+
+    async def scenario(site):
+        site.proceed.clear()
+        reader = await site.send(head("GET /"))
+        await site.entered.wait()
+        await site.server.stop()
+        assert await reader.read() == b""
+
+    run(scenario)
+
+
+def test_application_receives_messages_until_the_close(run):
+    async def scenario(site):
+        async with site.connect() as socket:
+            for sent, echoed in (("", ""), (b"", b""), (["ä", "ö"], "äö"), (LARGE, LARGE)):
+                await socket.send(sent)
+                assert await socket.recv() == echoed
+            await socket.close(4001, "leaving")
+        assert await site.ended.get() == (4001, "leaving")
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_busy_application_blocks_the_sender(run):
+    async def scenario(site):
+        async def send_all():
+            for _ in range(8):
+                await socket.send(LARGE)
+
+        site.proceed.clear()
+        async with site.connect() as socket:
+            sending = asyncio.create_task(send_all())
+            await asyncio.wait([sending], timeout=1)
+            assert not sending.done()
+            site.proceed.set()
+            for _ in range(8):
+                assert await socket.recv() == LARGE
+            await sending
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("frame", "code"),
+    [
+        pytest.param(b"\x81\x81\0\0\0\0\xff", 1007, id="not UTF-8"),
+        pytest.param(b"\x82\x00", 1002, id="not masked"),
+        pytest.param(b"\x82\xff" + (MAX_FRAME_BYTES + 1).to_bytes(8) + bytes(4), 1009, id="too large"),
+    ],
+)
+def test_invalid_frame_closes_the_socket(run, frame, code):
+    async def scenario(site):
+        async with site.connect() as socket:
+            socket.transport.write(frame)
+            with pytest.raises(ConnectionClosed) as closed:
+                await socket.recv()
+        assert closed.value.rcvd.code == code
+        assert (await site.ended.get())[0] == code
+
+    run(scenario)
+
+
+def test_socket_on_an_unknown_path_is_rejected(run):
+    async def scenario(site):
+        with pytest.raises(InvalidHandshake, match="403"):
+            await site.connect("/no")
+
+    run(scenario)
+
+
+def test_open_metrics_exempt_only_local_requests_for_metrics(run):
+    async def scenario(site):
+        assert b" 200 " in await site.ask(head("GET /metrics", CLOSE))
+        assert b" 401 " in await site.ask(head("GET /metrics", CLOSE, "X-Forwarded-For: 192.0.2.1"))
+        assert b" 401 " in await site.ask(b"GET / HTTP/1.0\r\nHost: x/metrics?\r\n\r\n")
+
+    run(scenario, wrap=lambda app: RequireToken(app, "token", open_metrics=True))
