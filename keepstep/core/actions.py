@@ -34,6 +34,7 @@ class StartWorker:
     Attributes:
         bootstrap: How it prepares for transparent mode. "rank" installs the hooks, "restart" also waits for
             its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
+            "unprotected" also makes `keepstep.init()` act as under torchrun.
         world_size: The current size of a job with a range of nodes; 0: that of its `JobSpec`.
     """
 
@@ -44,7 +45,7 @@ class StartWorker:
     rank: int | None = None
     master_addr: str = ""
     restart_count: int = 0
-    bootstrap: Literal["", "rank", "restart", "spare"] = ""
+    bootstrap: Literal["", "rank", "restart", "spare", "unprotected"] = ""
     world_size: int = 0
 
 

@@ -7,14 +7,14 @@ import multiprocessing
 import os
 from collections.abc import Callable, Iterator, Sized
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from keepstep.core.actions import ServeMigration
 from keepstep.core.events import KeepPerRank, WorkerIdle
-from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.state.launch import MODEL_AWARE, UNPROTECTED_VARIABLE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
@@ -29,7 +29,7 @@ from keepstep.model_aware.loop.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.model_aware.parallel.pipelines import patch_pipeline_schedules
 from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
-from keepstep.model_aware.session import ModelAwareSession, connect_new_group
+from keepstep.model_aware.session import ModelAwareSession, connect_new_group, guard_new_groups
 from keepstep.model_aware.state.recorder import check_per_rank
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.unregistered.watch import watch_unregistered
@@ -39,9 +39,11 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices, input_recorder, mode, output, priority
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.self_test import MODEL_AWARE_PART, NCCL_PART, why_self_test_fails
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
@@ -133,13 +135,22 @@ def init(
         passthrough.start(backend, "KEEPSTEP_DISABLE=1" if disabled else "not started by `keepstep run`")
         _current = Run(None)
         return _current
-    if "nccl" in (backend or "") and (reason := unavailable(NCCL)):
-        from keepstep.model_aware import fallback
-
-        fallback.REASON = reason
-        return cast(Run, fallback.init(backend))
+    if reason := _why_unprotected(backend):
+        devices.select_cuda_device(backend)
+        passthrough.start_in_job(backend, reason)
+        _current = Run(None)
+        return _current
     _current = _init_protected(backend, symmetric and supports_hot_spares(), on_rank_change)
     return _current
+
+
+def _why_unprotected(backend: str | None) -> str | None:
+    if UNPROTECTED_VARIABLE in os.environ:
+        return "the job has restarted without protection"
+    reason = why_self_test_fails(MODEL_AWARE_PART)
+    if reason is None and "nccl" in (backend or ""):
+        return unavailable(NCCL) or why_self_test_fails(NCCL_PART)
+    return reason
 
 
 def _init_protected(
@@ -168,9 +179,6 @@ def _init_protected(
     generation = session.await_rank(symmetric=symmetric)
     session.segment.enter(Phase.SETUP)
     groups = session.groups
-    register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"], backend=backend)
-    track_ddp_wrappers()
-    track_joins()
     groups.connect_new = functools.partial(connect_new_group, session)
     if generation is not None and generation.fresh:
         rank = rank_in(session, generation)
@@ -184,7 +192,15 @@ def _init_protected(
         groups.set_state(warming_up=True)
         groups.replay_log = fetch_replay_log(session, rank)
     set_rank_environment(rank, provisional=generation is None)
-    dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
+    with group_setup(session):
+        device_types = ["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"]
+        register(groups, devices=device_types, backend=backend)
+        guard_new_groups(session)
+        track_ddp_wrappers()
+        track_joins()
+        dist.init_process_group(
+            BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size
+        )
     if not session.warming_up:
         session.dispatch(Connected(generation=session.generation_number))
     reports = ReportWriter(session.identity.run_dir, session.worker)

@@ -1,4 +1,4 @@
-"""Run a script unprotected: under torchrun, plain python, or KEEPSTEP_DISABLE=1.
+"""Run a script unprotected: under torchrun, plain python, KEEPSTEP_DISABLE=1, or in a job that cannot be protected.
 
 The loop only yields batches, and exceptions propagate out of its blocks.
 """
@@ -18,9 +18,11 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.samplers import NO_BATCH
 from keepstep.worker.groups.gloo import keep_until_exit
+from keepstep.worker.session import spare_start
 
 
 def start(backend: str | None, reason: str) -> None:
@@ -33,6 +35,17 @@ def start(backend: str | None, reason: str) -> None:
     if dist.get_rank() == 0:
         sys.stderr.write(f"keepstep: {reason}: the script runs unprotected.\n")
         sys.stderr.flush()
+
+
+def start_in_job(backend: str | None, reason: str) -> None:
+    """Like `start`, in a worker of `keepstep run`. The controller prints the notice, and a spare exits."""
+    spare_start.report_unprotected(reason)
+    if b"RANK" not in os.environb:  # `os.environ` would wait for a rank
+        sys.stderr.write(f"keepstep: this spare exits: {reason}\n")
+        sys.stderr.flush()
+        os._exit(EXIT_WARMUP_FAILED)
+    dist.init_process_group(backend)
+    keep_until_exit(dist.group.WORLD)
 
 
 class PlainStep:

@@ -7,6 +7,7 @@ import traceback
 from typing import Any
 
 import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
 from torch.optim.optimizer import Optimizer
 
 from keepstep.errors import ProtectionError
@@ -16,6 +17,8 @@ from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.error_origin import describe_setup_failure
+from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.recovery_steps import connect_group
 from keepstep.worker.session.session import Session
 
@@ -38,10 +41,15 @@ def connect_new_group(session: Session, group: Any) -> None:
         if session.device_type == "cuda" and group.inner.needs_eager_setup:
             group.inner.create_communicator()
     except (RuntimeError, ProtectionError, TimeoutError) as error:
-        session.groups.abort(f"setup, group of ranks {group.ranks}: {error}")
+        session.groups.abort(f"{describe_setup_failure(error)} (ranks {group.ranks})")
         if session.groups.place is not ScriptPlace.SETUP:
             raise
         session.await_restart()
+
+
+def guard_new_groups(session: Session) -> None:
+    """Apply `group_setup` to each group that PyTorch builds, after it has checked the script's arguments."""
+    c10d._new_process_group_helper = group_setup(session)(c10d._new_process_group_helper)
 
 
 def inside_optimizer_step() -> bool:

@@ -29,6 +29,7 @@ from keepstep.worker.process.torch_internals import (
     SUPPORTED_RELEASES,
     Missing,
     explain,
+    is_tested,
     missing,
 )
 
@@ -157,6 +158,8 @@ def _use_fsdp() -> None:
     if model not in wrappers.with_wrappers():
         raise RuntimeError("a sharded module was not found")
     resets.reset([model])
+    if model.weight.grad is None:
+        raise RuntimeError("the reset has dropped the gradients")
     state = model._get_fsdp_state()
     _check_attributes("FSDPState", state)
     _check_attributes("FSDPParam", legacy_fsdp.parameter_groups(state)[0].fsdp_params[0])
@@ -193,6 +196,13 @@ def _use_pipeline() -> None:
         raise RuntimeError(f"pipeline schedules have no attribute {LOSSES}")
 
 
+def self_test() -> str | None:
+    """Return why model-aware mode does not work, or None. A feature that is known to be off does not count."""
+    disabled = {piece.purpose for piece in missing()}
+    failed = [piece for piece in run_smoke_tests() if piece.purpose not in disabled]
+    return f"{failed[0].name} {failed[0].detail}" if failed else None
+
+
 def main() -> int:
     """Print the results as JSON. The exit code is 0 even if internals are missing."""
     started_s = time.monotonic()
@@ -205,6 +215,7 @@ def main() -> int:
         gpus = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]
     result = {
         "torch": torch.__version__,
+        "tested": is_tested(),
         "supported": SUPPORTED,
         "supported_releases": SUPPORTED_RELEASES,
         "optional_features": OPTIONAL_FEATURES,
@@ -224,4 +235,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    raise SystemExit(self_test() if "--self-test" in sys.argv else main())

@@ -36,6 +36,7 @@ from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
 from keepstep.worker.process.patching import replace_function
+from keepstep.worker.process.self_test import NCCL_PART, TRANSPARENT_PART, SelfTestPart, why_self_test_fails
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
@@ -244,7 +245,15 @@ def _obstacle(options: dict[str, Any]) -> str:
         asked = os.environ.get("WORLD_SIZE", launched)
     if int(asked) != int(launched):
         return "the world_size of init_process_group() differs from WORLD_SIZE."
-    return (nccl_name_among(named) and torch_internals.unavailable(torch_internals.NCCL)) or ""
+    uses_nccl = nccl_name_among(named) if options.get("backend") else torch.cuda.is_available()
+    if not uses_nccl:
+        return ""
+    return torch_internals.unavailable(torch_internals.NCCL) or _why_self_test_fails(NCCL_PART) or ""
+
+
+def _why_self_test_fails(part: SelfTestPart) -> str | None:
+    """A process in the sandbox continues what protected ranks have begun, so it needs no test."""
+    return None if sandbox.active() else why_self_test_fails(part)
 
 
 def _fix_composable_keys() -> None:
@@ -278,6 +287,8 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     missing = torch_internals.missing_required()
     if reason := torch_internals.explain(missing) if missing else cpython.self_test():
         raise ProtectionError(reason)
+    if failure := _why_self_test_fails(TRANSPARENT_PART):
+        raise ProtectionError(failure)
     if not sandbox.active():
         sandbox.record_start()
     hooks = _hooks = _Hooks(factory)

@@ -8,10 +8,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from keepstep.core.events import SelfCheckFailed
-from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
-from keepstep.worker.process import input_recorder, mode, output
+from keepstep.worker.process import mode, output
 from keepstep.worker.session import rank_environment, spare_start
 
 
@@ -68,9 +66,7 @@ def await_rank() -> None:
 
 def report_unavailable(why: str) -> None:
     """Tell the controller that the script calls `init_process_group` but cannot run in transparent mode."""
-    input_recorder.stop()
-    reason = f"transparent mode is unavailable: {why.rstrip('.')}"
-    spare_start.report_once(lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason))
+    spare_start.report_unprotected(f"transparent mode is unavailable: {why}")
 
 
 def begin_warm_up() -> None:

@@ -29,8 +29,8 @@ from keepstep.worker.session.rank_environment import guard_rank_variables, recor
 from keepstep.worker.session.spare_start import wait_for_rank
 
 MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
-KEEPSTEP_MODULES = ("keepstep.model_aware.api",)  # every protected script imports these
-# Transparent mode is built on this package, so it is loaded by name.
+# Both modes are built on this package, so they are loaded by name.
+MODEL_AWARE_API = "keepstep.model_aware.api"
 BOOTSTRAP, HOOKS = "keepstep.transparent.bootstrap", "keepstep.transparent.hooks"
 
 
@@ -96,9 +96,10 @@ def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error
     os.close(error_fd)
 
 
-def preload_transparent_mode() -> None:
-    """Import what a worker needs in transparent mode. If that fails, the worker finds out and reports it."""
+def preload_keepstep() -> None:
+    """Import what a worker needs in either mode. If that fails, the worker finds out and reports it."""
     with contextlib.suppress(Exception):
+        importlib.import_module(MODEL_AWARE_API)
         importlib.import_module(BOOTSTRAP)
         importlib.import_module(HOOKS)
 
@@ -110,7 +111,7 @@ def main(agent: socket.socket, modules: str) -> None:
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
-        for name in (*modules.split(","), *KEEPSTEP_MODULES):
+        for name in (*modules.split(","), "torch"):
             try:
                 importlib.import_module(name)
             except Exception as error:
@@ -119,7 +120,7 @@ def main(agent: socket.socket, modules: str) -> None:
             if cuda_driver_is_initialized():  # CUDA would be unusable after a fork
                 _reply(agent, {"unsafe": f"importing {name} initializes CUDA"})
                 return
-    preload_transparent_mode()
+    preload_keepstep()
     freeze_inherited()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
     _reply(agent, {"ready": True})

@@ -53,11 +53,11 @@ def uses_backend_features() -> None:
     options.config.max_ctas = 8
     with pytest.warns(UserWarning, match="--hang-timeout"):
         group = dist.new_group(pg_options=options, timeout=timedelta(seconds=1))
-    applied = group.inner.backend.options
-    assert applied.is_high_priority_stream and applied.config.max_ctas == 8
     with pytest.raises(AttributeError, match="not available under Keepstep"):
         group._get_backend(run.device).register_mem_pool(None)
     communicate(run, group)
+    applied = group.inner.backend.options
+    assert applied.is_high_priority_stream and applied.config.max_ctas == 8
     model = torch.nn.Linear(1, 1, device="cuda:0")
     optimizer = torch.optim.SGD(model.parameters())
     run.protect(model=model, optimizer=optimizer)

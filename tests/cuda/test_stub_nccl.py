@@ -14,9 +14,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from keepstep.worker.groups.backend_names import NcclRequest
 from tests.cuda.lane import TIMEOUT_S, Lane, command_line
 from tests.cuda.stub import control
+from tests.support.waiting import wait_until
 
+IS_REWRITTEN = NcclRequest().selects_nccl2
 BLOCKED_S = 0.3  # how long to watch an operation that must not complete
 SUCCESS, INVALID_ARGUMENT, IN_PROGRESS = 0, 4, 7  # ncclResult_t
 WITHOUT_WATCHDOG = {
@@ -30,6 +33,7 @@ WITHOUT_WATCHDOG = {
 def connect(device: int | None = None) -> int:
     rank = int(os.environ["RANK"])
     torch.cuda.set_device(rank if device is None else device)
+    os.environ["LOCAL_RANK"] = str(torch.cuda.current_device())  # selects the rewritten backend's GPU
     dist.init_process_group("nccl", store=dist.FileStore(os.environ["TEST_STORE"]), rank=rank, world_size=2)
     dist.all_reduce(cuda(0))
     torch.cuda.synchronize()
@@ -79,7 +83,7 @@ def data_movement() -> None:
 
 
 def ranks_cannot_share_a_gpu() -> None:
-    with pytest.raises(dist.DistBackendError, match="invalid usage"):
+    with pytest.raises(RuntimeError if IS_REWRITTEN else dist.DistBackendError, match="invalid usage"):
         connect(device=0)
 
 
@@ -87,7 +91,7 @@ def an_ungrouped_exchange_deadlocks() -> None:
     peer = 1 - connect()
     works = [dist.isend(cuda(1), peer), dist.irecv(cuda(0), peer)]
     assert all(map(stays_blocked, works))
-    dist.barrier()
+    dist.barrier(dist.new_group(backend="gloo") if IS_REWRITTEN else None)  # NCCL's would follow the send
     dist.group.WORLD.abort()
 
 
@@ -115,7 +119,12 @@ def abort_ends_the_wait_for_a_dead_peer() -> None:
     work = dist.all_reduce(output := cuda(5, dtype=torch.uint8), async_op=True)
     assert stays_blocked(work)
     dist.group.WORLD.abort()
-    work.wait()  # PyTorch reports no error, although the output is invalid
+    if IS_REWRITTEN:
+        with pytest.raises(dist.DistBackendError):
+            work.wait()
+        torch.cuda.synchronize()
+    else:
+        work.wait()  # PyTorch reports no error, although the output is invalid
     assert output.item() == control.GARBAGE
 
 
@@ -154,8 +163,10 @@ def an_asynchronous_error_needs_an_abort() -> None:
     work = dist.all_reduce(cuda(1), async_op=True)
     work.wait()
     control.inject_nccl_error()
+    if IS_REWRITTEN:
+        wait_until(work.is_completed, 30, "the watchdog")
     assert work.is_completed() and not torch.cuda.current_stream().query()
-    with pytest.raises(dist.DistBackendError, match="remote process exited"):
+    with pytest.raises(dist.DistBackendError, match="failed" if IS_REWRITTEN else "remote process exited"):
         work.wait()
     dist.group.WORLD.abort()
     torch.cuda.synchronize()
@@ -166,9 +177,13 @@ def a_cuda_error_surfaces_in_a_running_collective() -> None:
     control.configure(collective_ms=1000)
     control.inject_cuda_error_in_collective()
     work = dist.all_reduce(cuda(1), async_op=True)
-    for call in (torch.cuda.synchronize, work.is_completed):
+    with pytest.raises(torch.AcceleratorError, match="ECC error"):
+        torch.cuda.synchronize()
+    if IS_REWRITTEN:
+        assert work.is_completed() and work.get_future_result().wait() != 0
+    else:
         with pytest.raises(torch.AcceleratorError, match="ECC error"):
-            call()
+            work.is_completed()
     os._exit(0)  # PyTorch cannot shut down without the device
 
 

@@ -29,12 +29,12 @@ def main(path: str, modules: str) -> None:
         listener.listen(64)  # early clients queue during the imports
         for name in (
             *modules.split(","),
-            *forkserver.KEEPSTEP_MODULES,
+            forkserver.MODEL_AWARE_API,
             "torch.utils.data",
             "torch.distributed.fsdp",
         ):
             importlib.import_module(name)
-        forkserver.preload_transparent_mode()
+        forkserver.preload_keepstep()
         gc.collect()
         freeze_inherited()
         if os.fork() == 0:

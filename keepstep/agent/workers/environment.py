@@ -11,7 +11,7 @@ from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, RECORD_INPUTS_VARIABLE
+from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, RECORD_INPUTS_VARIABLE, UNPROTECTED_VARIABLE
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
@@ -37,6 +37,7 @@ _LAUNCHER_ONLY_VARS = (
     "KEEPSTEP_FIXED_RANK",
     LAUNCHER_VARIABLES,
     BOOTSTRAP_VARIABLE,
+    UNPROTECTED_VARIABLE,
 )
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
 _STARTER = (
@@ -75,6 +76,8 @@ def command_line(spec: JobSpec) -> list[str]:
 
 def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str] | None:
     """Return the command for a worker that runs Keepstep's code before its script, or None if it does not."""
+    if placement.bootstrap == "unprotected":
+        return None
     if placement.bootstrap:
         module = "keepstep.transparent.bootstrap"
     elif placement.rank is None or spec.checkpoints is not None:
@@ -105,9 +108,12 @@ def worker_environment(
         KEEPSTEP_STACKS=str(placement.stacks),
         KEEPSTEP_RUN_DIR=str(placement.run_dir),
     )
-    if placement.bootstrap:
+    is_unprotected = placement.bootstrap == "unprotected"
+    if is_unprotected:
+        env[UNPROTECTED_VARIABLE] = "1"
+    elif placement.bootstrap:
         env[BOOTSTRAP_VARIABLE] = placement.bootstrap
-    if spec.checkpoints is not None:
+    if spec.checkpoints is not None and not is_unprotected:
         env[RECORD_INPUTS_VARIABLE] = "1"
     _add_torchrun_variables(env, spec, placement)
     if tls is not None:

@@ -13,6 +13,7 @@ from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_d
 from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
+from keepstep.core.job.fallback import has_progress, train_unprotected
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors
@@ -32,7 +33,6 @@ from keepstep.core.job.protection.self_checks import (
     end_unprotected,
     explain_loss,
     failed_check,
-    never_protected,
     unprotected,
 )
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
@@ -50,6 +50,7 @@ from keepstep.core.job.waiting import wait_for, waiting_deadlines
 from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
 from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
 
@@ -159,9 +160,6 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     state.failure_report = None  # the death explains it
     if state.absent and not _has_survivor(state):
         return  # after a power cut the other nodes return without their ranks too, and nothing can be replaced
-    if why := never_protected(state, gone):
-        end_unprotected(state, why, now_s)
-        return
     if not state.setup_over:
         reason = state.incident.reason if state.incident else "a worker was lost"
         _restart_setup(state, reason, now_s)
@@ -378,7 +376,10 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     )
     state.open_incident("complaint", reason, now_s, failure_report.failed_s, None)
     state.same_map_streak += 1
-    if not state.setup_over:
+    is_own_failure = GROUP_SETUP_FAILED in failure_report.reason and not state.suspected
+    if is_own_failure and not has_progress(state) and not may_restart_all(state, now_s):
+        train_unprotected(state, failure_report.reason, now_s)
+    elif not state.setup_over:
         _restart_setup(state, reason, now_s)
     elif why := failed_check(state, SCRIPT):
         _give_up(state, why, now_s)

@@ -28,9 +28,11 @@ def assign_ranks(state: JobState, now_s: float) -> None:
     if state.generations or members.active_count():
         return
     slots = state.free_slots()[: config.world_size]
-    if len(slots) < config.world_size or (members.for_spares(*slots[-1]) and not config.min_nodes):
+    if len(slots) < config.world_size:
         return
-    if not launch.restart_count:
+    if members.for_spares(*slots[-1]) and not (config.min_nodes or launch.runs_only_script):
+        return
+    if not launch.restart_count and not launch.obstacle:
         expected = config.expects_init or config.transparent
         launch.notice_at_s = now_s + (STARTING_S if expected else NOTICE_S)
     launch.ranks = {members.next_number + rank: rank for rank in range(config.world_size)}
@@ -45,6 +47,8 @@ def before_init(state: JobState) -> bool:
     launch = members.launch
     if state.generations or not launch.ranks:
         return False
+    if launch.obstacle:
+        return True
     if not launch.init_called:
         checked = bool(state.spare_tests or members.failed_checks)
         launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.idle())
@@ -53,13 +57,15 @@ def before_init(state: JobState) -> bool:
 
 def runs_unprotected(state: JobState) -> bool:
     """Return whether to assume that the script never chooses a mode. No more workers may start then."""
-    return (not state.config.expects_init or state.members.launch.exited_without_init) and before_init(state)
+    launch = state.members.launch
+    expects_mode = state.config.expects_init and not (launch.exited_without_init or launch.obstacle)
+    return not expects_mode and before_init(state)
 
 
 def supervise(state: JobState, now_s: float) -> bool:
     """Act on the exits of the initial ranks. Returns whether the caller should continue to assemble the world."""
     members, launch = state.members, state.members.launch
-    if state.generations or not launch.ranks:
+    if state.generations or not (launch.ranks or launch.relaunching):
         return True
     if launch.relaunching:
         if members.alive_count():
@@ -98,7 +104,7 @@ def supervise(state: JobState, now_s: float) -> bool:
 def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
     """As under torchrun, ranks are restarted only if --max-restarts asks for it."""
     launch, config = state.members.launch, state.config
-    when = " before it reached keepstep.init()" if config.expects_init else ""
+    when = " before it reached keepstep.init()" if config.expects_init and not launch.obstacle else ""
     reason = (
         f"{_name(state, worker)} {describe_status(worker.status)}{when}: "
         f"see logs/worker-{worker.number}.stderr in the run directory"

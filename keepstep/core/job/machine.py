@@ -84,7 +84,8 @@ from keepstep.core.job.failures.node_failure import (
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
 from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
 from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
-from keepstep.core.job.modes import mode_chosen, transparent_mode_unavailable
+from keepstep.core.job.fallback import protection_unavailable
+from keepstep.core.job.modes import mode_chosen
 from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
     advance_published,
@@ -248,7 +249,7 @@ class JobMachine:
             case RestoreFailed():
                 restore_failed(state, event, now_s)
             case SelfCheckFailed() if event.check == STARTUP:
-                transparent_mode_unavailable(state, event)
+                protection_unavailable(state, event, now_s)
             case SelfCheckFailed():
                 self_check_failed(state, event)
             case SelfCheckPassed():

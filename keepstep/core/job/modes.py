@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from keepstep.core.events import ModeChosen, SelfCheckFailed
+from keepstep.core.events import ModeChosen
+from keepstep.core.job.fallback import restart_unprotected
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_USAGE
@@ -12,6 +13,14 @@ def mode_chosen(state: JobState, event: ModeChosen, now_s: float) -> None:
     """Record the mode. All workers must choose the same one."""
     launch = state.members.launch
     if event.worker not in state.members.workers or event.mode == launch.mode:
+        return
+    if launch.obstacle:
+        # Other ranks have gone on without protection. A spare that is being killed does not matter to them.
+        if state.members.workers[event.worker].active and not launch.runs_only_script:
+            state.log(
+                "only some ranks could be protected: restarting all of them without protection", "warning"
+            )
+            restart_unprotected(state, now_s)
         return
     if launch.mode:
         reason = (
@@ -43,14 +52,3 @@ def set_mode(state: JobState, mode: str, now_s: float) -> None:
         state.log("model-aware mode: the script calls keepstep.init()")
     if state.config.transparent and not state.restarting:  # spares were waiting for the mode
         refill_later(state, now_s)
-
-
-def transparent_mode_unavailable(state: JobState, event: SelfCheckFailed) -> None:
-    """Record that a script has called `init_process_group` in a worker that could not install the hooks."""
-    launch = state.members.launch
-    if not launch.obstacle:
-        launch.obstacle, launch.notice_at_s = event.reason, None
-        state.persist("note", {"about": "obstacle", "reason": event.reason})
-        state.log(
-            f"{event.reason}. The job runs unprotected, as under torchrun, and spares are not used", "warning"
-        )

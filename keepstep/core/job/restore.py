@@ -13,6 +13,7 @@ from typing import Any
 from keepstep.core.actions import EndJob, Persist
 from keepstep.core.job.checkpoint_rules import restore_checkpoint_note
 from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_decision
+from keepstep.core.job.fallback import forget_protected_start
 from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
@@ -78,6 +79,8 @@ def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:
     for node in sorted(gone):
         state.link(state.nodes[node], AgentConnectionState.LOST)
     state.absent = {worker.node for worker in workers.values()} - gone
+    if (launch := state.members.launch).runs_only_script:  # earlier workers have Keepstep's process groups
+        first = min(launch.ranks, default=state.members.next_number)
     for worker in workers.values():
         alive = WorkerStage.RUNNING if worker.number in state.all_members else WorkerStage.STARTING
         alive = WorkerStage.ENDING if worker.number < first else alive
@@ -114,10 +117,13 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             launch, first = state.members.launch, int(body["first_worker"])
             launch.ranks = {first + rank: rank for rank in range(state.config.world_size)}
             launch.master_addr, launch.restart_count = str(body["master_addr"]), int(body["restart_count"])
+            launch.relaunching = False
         case "mode":
             state.members.launch.mode, state.members.launch.init_called = str(body["mode"]), True
         case "obstacle":
             state.members.launch.obstacle = str(body["reason"])
+        case "unprotected_restart":
+            forget_protected_start(state)
         case "verification":
             state.verification.restore(body, state.config.world_size)
         case "in_place":

@@ -154,7 +154,9 @@ def advance_startup(state: JobState, now_s: float) -> None:
     reuse_quarantined_slots(state, size - state.members.active_count(), f"for world size {size}")
     assign_ranks(state, now_s)
     wanted = size + _spares_at_start(state) - state.members.active_count()
-    if wanted > 0:
+    # A worker that runs only the script could not be given a rank later.
+    launch = state.members.launch
+    if wanted > 0 and (launch.ranks or not launch.runs_only_script):
         state.start_workers(state.free_slots()[:wanted], "job start")
     if runs_unprotected(state):
         supervise(state, now_s)

@@ -478,8 +478,10 @@ class JobState:
             )
         return [new.number for new in started]
 
-    def _bootstrap(self, worker: int) -> Literal["", "rank", "restart", "spare"]:
+    def _bootstrap(self, worker: int) -> Literal["", "rank", "restart", "spare", "unprotected"]:
         launch = self.members.launch
+        if launch.runs_only_script:
+            return "unprotected"
         if not self.config.transparent or launch.mode == MODEL_AWARE:
             return ""
         if not self.transparent or (worker in launch.ranks and not self.checkpoints.found):

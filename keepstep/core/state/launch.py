@@ -12,6 +12,9 @@ MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
 TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
 TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
 BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
+UNPROTECTED_VARIABLE = "KEEPSTEP_UNPROTECTED"  # set for the workers that run only the script
+# A failure report that contains this is about Keepstep's own connections, which the script does not need.
+GROUP_SETUP_FAILED = "Keepstep's setup of a process group failed"
 RECORD_INPUTS_VARIABLE = "KEEPSTEP_RECORD_INPUTS"  # set for the workers of a job that saves checkpoints
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
@@ -31,7 +34,8 @@ class LaunchState:
         restart_count: How often all ranks have been restarted.
         init_called: Whether any worker has reached `keepstep.init()` or, in transparent mode, `init_process_group`.
         mode: `MODEL_AWARE` or `TRANSPARENT`, once a worker has reported it.
-        obstacle: Why transparent mode is unavailable, if a worker has reported that.
+        obstacle: Why the job cannot be protected, if a worker has reported that.
+        runs_only_script: All ranks were restarted because of the obstacle, without Keepstep's code.
         exited_without_init: Whether a worker ran the script to its end without it.
         protect_by_s: When `--require-protection` ends a job that is still in setup.
         notice_at_s: When to report that the job is unprotected; None once reported.
@@ -44,6 +48,7 @@ class LaunchState:
     init_called: bool = False
     mode: str = ""
     obstacle: str = ""
+    runs_only_script: bool = False
     exited_without_init: bool = False
     protect_by_s: float | None = None
     notice_at_s: float | None = None

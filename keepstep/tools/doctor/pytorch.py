@@ -49,7 +49,7 @@ class TorchProbe:
             answer: dict[str, Any] = json.loads(out.splitlines()[-1])
         except (ValueError, IndexError):
             last = (err.strip().splitlines() or [f"exit code {self._process.returncode}"])[-1]
-            yield Check("torch", "failed", f"cannot be used: {last[:300]}", "pip install 'torch>=2.11,<2.15'")
+            yield Check("torch", "failed", f"cannot be used: {last[:300]}", "reinstall PyTorch")
             return
         yield from _to_checks(answer)
 
@@ -63,9 +63,9 @@ class TorchProbe:
 def _to_checks(answer: dict[str, Any]) -> Iterator[Check]:
     cuda = f", CUDA {answer['cuda']}" if answer["cuda"] else ", without CUDA"
     found = f"PyTorch {answer['torch']}{cuda}"
-    known = any(str(answer["torch"]).startswith(f"{release}.") for release in answer["supported_releases"])
-    fix = f"pip install 'torch=={answer['supported']}.*': other versions are not tested with this Keepstep"
-    yield Check("torch", "ok" if known else "warning", found, fix)
+    releases = answer["supported_releases"]
+    fix = f"a self-test decides whether jobs are protected: only PyTorch {releases[0]} to {releases[-1]} are tested"
+    yield Check("torch", "ok" if answer["tested"] else "warning", found, fix)
     if not answer["gloo"]:
         yield Check("gloo", "failed", "this PyTorch has no gloo", "install a PyTorch with gloo")
     missing = answer["missing"]

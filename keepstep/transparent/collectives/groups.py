@@ -8,6 +8,7 @@ import inspect
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -213,11 +214,14 @@ class GroupTable:
 
 
 def replace_backends(
-    create: Callable[[Any, NcclRequest | None], LoggedGroup], supports: Callable[[set[str]], bool]
+    create: Callable[[Any, NcclRequest | None], LoggedGroup],
+    supports: Callable[[set[str]], bool],
+    guard: Callable[[], AbstractContextManager[None]],
 ) -> None:
     """Make torch build groups with `create(options, nccl)`, but report the script's backend.
 
     `supports` gets the names of a new group's backends. If it returns False, the group is PyTorch's own.
+    Any other is built within `guard()`.
     """
     original = c10d._new_process_group_helper
     nccl_name: str | None = None
@@ -236,7 +240,8 @@ def replace_backends(
             return original(size, rank, ranks, backend, *arguments, **options)
         nccl_name = nccl_name_among(names)
         device = options.pop("device_id", None)  # a bound device would make torch split communicators
-        group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
+        with guard():
+            group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
         if isinstance(group, LoggedGroup):
             c10d._world.pg_map[group] = (backend, store)
             c10d._world.pg_backend_config[group] = str(config)

@@ -26,6 +26,7 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.groups.work import POLL_INTERVAL
+from keepstep.worker.process.error_origin import describe_setup_failure
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -109,8 +110,8 @@ class GenerationGroups:
                 self._connect(spec, store)
                 if not spec.uses_nccl:
                     store.close()
-            except LINK_ERRORS as error:
-                self.fail(f"connecting the group {spec.key[:100]}: {error}")
+            except Exception as error:  # the script would wait for the group forever
+                self.fail(f"group {spec.key[:100]}: {describe_setup_failure(error)}")
 
         threading.Thread(target=connect, name="keepstep-connect", daemon=True).start()
 

@@ -11,6 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Set
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -55,6 +56,8 @@ from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
+from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.session import Session
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
@@ -153,18 +156,34 @@ class Collectives:
         """
         if not self._is_installed:
             self._is_installed = True
-            replace_backends(self.create_group, self._supports)
-            self._reducers.install()
-            if self._session.device_type == "cuda":
-                self._extend_synchronize()
-            install()
-            if not self._session.groups.observing:
-                self.saves.install()
-            atexit.register(self._before_exit, os.getpid())
+            with group_setup(self._session):
+                self._install()
         options = {name: value for name, value in script_options.items() if name != "init_method"}
         if options.get("store") is None:
             options["store"] = self._store
-        original(backend, **{**options, "rank": rank, "world_size": self._session.world_size})
+        groups_before = len(self._kept)
+
+        def is_ours(error: Exception) -> bool:
+            # PyTorch checks the script's arguments before it builds the group.
+            was_built = len(self._kept) > groups_before
+            return (was_built or is_internal(error)) and not self._issuer.timed_out
+
+        with group_setup(self._session, is_ours):
+            original(backend, **{**options, "rank": rank, "world_size": self._session.world_size})
+
+    def _install(self) -> None:
+        replace_backends(self.create_group, self._supports, self._guard_new_group)
+        self._reducers.install()
+        if self._session.device_type == "cuda":
+            self._extend_synchronize()
+        install()
+        if not self._session.groups.observing:
+            self.saves.install()
+        atexit.register(self._before_exit, os.getpid())
+
+    def _guard_new_group(self) -> AbstractContextManager[None]:
+        """Guard the building of a group. A member that is late would exceed the timeout under torchrun too."""
+        return group_setup(self._session, is_ours=lambda error: not self._issuer.timed_out)
 
     def _extend_synchronize(self) -> None:
         """Scripts rely on a device synchronization to complete collectives whose works they do not wait for."""
@@ -224,7 +243,7 @@ class Collectives:
         try:
             link.connect_world(spec)
         except LINK_ERRORS as error:
-            link.fail(f"setup: {error}")
+            link.fail(describe_setup_failure(error))
             self._session.await_restart()
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:

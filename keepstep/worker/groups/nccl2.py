@@ -23,11 +23,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.errors import ProtectionError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, SETUP_TIMEOUT, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
 from keepstep.worker.groups.gloo import BACKEND
+from keepstep.worker.process.error_origin import describe_setup_failure
 
 _NCCL_REVOKE_DEFAULT = 0
 
@@ -130,14 +130,14 @@ class Nccl2Group(NcclGroup):
 
     def _create_backend(self, name: str, rank: int, size: int) -> Any:
         """Return a connected backend. Raises RuntimeError if the peers do not connect within the setup timeout."""
-        options = self._backend_options()
-        options._timeout = timedelta(seconds=float(os.environ[SETUP_TIMEOUT]))
         store = dist.PrefixStore(name, self._store)
         try:
+            options = self._backend_options()
+            options._timeout = timedelta(seconds=float(os.environ[SETUP_TIMEOUT]))
             backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)  # type: ignore[attr-defined]
-        except (ProtectionError, TimeoutError) as error:
-            raise RuntimeError(f"communicator setup: {error}") from None
-        backend.set_timeout(self._timeout)
+            backend.set_timeout(self._timeout)
+        except Exception as error:  # also those of the store
+            raise RuntimeError(describe_setup_failure(error)) from error
         return backend
 
     def abort(self) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from types import FrameType, TracebackType
+from types import FrameType, ModuleType, TracebackType
 
 import torch
 
+from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 
 # These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
@@ -33,6 +34,7 @@ _DATA_LOADING_PACKAGES = ("keepstep.model_aware.loaders.", "keepstep.transparent
 # The script's data errors pass through these only below a cursor, whose frame identifies them.
 _DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
 
+_MARK = "raised_by_keepstep"
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 
 
@@ -52,17 +54,42 @@ def is_internal(error: BaseException) -> bool:
     """Whether `error` was raised by Keepstep's own code, or by a library call that Keepstep made for itself."""
     if not isinstance(error, Exception) or isinstance(error, MemoryError | torch.OutOfMemoryError):
         return False
+    if getattr(error, _MARK, False):
+        return True
     ours = []  # below the script's innermost frame, innermost first
-    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][::-1]
+    for frame in frames:
         if _is_keepstep(frame):
             ours.append(frame)
         elif not _is_dependency(frame):
             break
+    if ours and ours[0] is frames[0] and _is_changed_interface(error):
+        return True
     if not ours or any(map(_loads_data, ours)):
         return False
     if isinstance(error, OSError) and _module(ours[0]).startswith(_SANDBOX_PACKAGE):
         return False
     return not _forwards(ours[0])
+
+
+def describe_setup_failure(error: Exception) -> str:
+    """Return the one line that reports an error in Keepstep's setup of a process group."""
+    first_line = str(error).partition("\n")[0][:300].rstrip(".")
+    return f"{GROUP_SETUP_FAILED}: {type(error).__name__}: {first_line}"
+
+
+def mark_internal(error: Exception) -> None:
+    """Make `is_internal` true for an error whose traceback does not show that Keepstep has caused it."""
+    setattr(error, _MARK, True)
+
+
+def _is_changed_interface(error: Exception) -> bool:
+    """Whether a name is missing in PyTorch or Keepstep, as opposed to an object that the script has passed."""
+    if not isinstance(error, AttributeError):
+        return isinstance(error, NameError)
+    owner = error.obj
+    module = owner.__name__ if isinstance(owner, ModuleType) else getattr(owner, "__module__", "")
+    return str(module).partition(".")[0] in ("torch", "keepstep") and not isinstance(owner, torch.Tensor)
 
 
 def _forwards(frame: FrameType) -> bool:

@@ -30,6 +30,13 @@ def release() -> str:
 RELEASE = tuple(int(number) for number in re.findall(r"\d+", torch.__version__)[:2])
 BEFORE_2_13 = RELEASE < (2, 13)
 
+
+def is_tested() -> bool:
+    """Return whether this is a final build of a supported release. A pre-release may be months older than that."""
+    is_final = re.match(r"\d+\.\d+\.\d+($|\+|\.post)", torch.__version__) is not None
+    return is_final and release() in SUPPORTED_RELEASES
+
+
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _MESH = "torch.distributed.device_mesh.DeviceMesh"
 _DIST = "torch.distributed"
@@ -68,6 +75,7 @@ INTERNALS: dict[str, str] = {
     f"{_DIST}.Backend.register_backend": GROUPS,
     f"{_DIST}.distributed_c10d.Work": GROUPS,
     f"{_DIST}.distributed_c10d._new_group_with_tag": GROUPS,
+    f"{_DIST}.distributed_c10d._new_process_group_helper": GROUPS,
     f"{_DIST}.distributed_c10d._check_p2p_op_list": GROUPS,
     "torch.cuda._lazy_init": NCCL,
     f"{_DIST}.ProcessGroup._start_coalescing": NCCL,
@@ -240,8 +248,10 @@ def explain(pieces: list[Missing]) -> str:
     """Return one line that names the missing internal, its purpose and the PyTorch version to install."""
     first = pieces[0]
     more = f", and {len(pieces) - 1} more" if len(pieces) > 1 else ""
-    fix = f"this version of Keepstep requires PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
-    if release() in SUPPORTED_RELEASES:
+    fix = (
+        f"this version of Keepstep is tested with PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
+    )
+    if is_tested():
         fix = f"this PyTorch installation appears to be modified: reinstall torch=={release()}.*"
     return (
         f"PyTorch {torch.__version__}: {first.name} {first.detail} (needed for {first.purpose}){more}; {fix}"

@@ -20,6 +20,7 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
 from keepstep.worker.session.faults import read_check_faults
+from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import enter_init
 from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
@@ -73,7 +74,10 @@ def start_fresh(session: Session, generation: Generation) -> None:
     if not isinstance(action, Connect):
         raise ProtectionError(f"expected Connect as the first action of a fresh generation, got {action}")
     try:
-        open_fabric(session, generation)
+        with group_setup(
+            session, is_ours=lambda error: not isinstance(error, ProtectionError | TimeoutError)
+        ):
+            open_fabric(session, generation)
         rendezvous(session, generation)
     except (ProtectionError, TimeoutError) as error:
         session.groups.abort(f"setup: {error}")

@@ -20,7 +20,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from keepstep.core.actions import Announce, Prepare, Release
-from keepstep.core.events import WorkerIdle
+from keepstep.core.events import SelfCheckFailed, WorkerIdle
+from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
@@ -90,6 +91,12 @@ def report_once(event_of: Callable[[int], object]) -> None:
         agent.shutdown(socket.SHUT_WR)
         while framing.recv_frame(agent) is not None:  # the agent closes its end once it has read the event
             pass
+
+
+def report_unprotected(reason: str) -> None:
+    """Tell the controller that this worker, which has not joined the job, cannot be protected."""
+    input_recorder.stop()
+    report_once(lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason.rstrip(".")))
 
 
 class RankWaiter:

@@ -145,9 +145,7 @@ def test_missing_pytorch_api_disables_protection_with_one_message(tmp_path: Path
         "rank 0 of 2, protected: False",
         "rank 1 of 2, protected: False",
     ]
-    notices = [
-        line for line in job.output.splitlines() if "protection off: " in line and "keepstep: error" in line
-    ]
+    notices = [line for line in job.output.splitlines() if "runs unprotected" in line]
     assert len(notices) == 1, job.output
     assert "DistributedDataParallel._update_process_group is missing" in notices[0]
 

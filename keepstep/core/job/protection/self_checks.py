@@ -16,8 +16,7 @@ from keepstep.core.job.protection.replica_rules import fingerprint_seen
 from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 
-TORCH = "torch"  # fails if the worker's PyTorch lacks a required feature
-STARTUP = "start-up"  # fails if the hooks of transparent mode cannot be installed
+STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.fallback`
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat
@@ -108,11 +107,6 @@ def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
     return found.reason
 
 
-def never_protected(state: JobState, gone: Sequence[int]) -> str | None:
-    """Return why these members were never protected (their PyTorch lacks a required feature), or None."""
-    return next((why for n in gone if (why := state.self_checks.get(n, {}).get(TORCH))), None)
-
-
 def explain_loss(state: JobState, why: str) -> str:
     """Return why a failure is not recovered. The open incident notes if that is despite protection."""
     if not protection(state).on and why != state.unrestorable:
@@ -135,8 +129,6 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     """Record a failed self-check. It is logged once until it passes again."""
     failing = state.self_checks.setdefault(event.worker, {})
     known = event.check in failing
-    if event.check == TORCH:  # all workers share one installation, so log it once
-        known = any(TORCH in others for others in state.self_checks.values())
     announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
     # Ranks run the same code, so a variable is usually a problem on all.
     if state.transparent and not announced:

@@ -48,6 +48,14 @@ def test_errors_below_keepstep_frames(line: str, internal: bool) -> None:
     assert is_internal(raised_by(line)) is internal
 
 
+@pytest.mark.parametrize(
+    ("expression", "internal"), [("torch._C._removed", True), ("None.nbytes", False), ("original('')", False)]
+)
+def test_wrapper_of_a_library_function_is_blamed_for_a_missing_internal(expression, internal) -> None:
+    wrapper = f"(lambda original: {expression})(json.loads)"
+    assert is_internal(raised_by(wrapper, keepstep.__file__)) is internal
+
+
 def test_a_message_has_no_location_if_no_frame_is_the_scripts() -> None:
     with ThreadPoolExecutor() as pool:
         assert pool.submit(at_script_line, "why").result() == "why"

@@ -1,0 +1,155 @@
+"""Recovery on each of PyTorch's NCCL backends, and what Keepstep assumes of the rewritten one."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from keepstep.worker.groups import nccl_check
+from keepstep.worker.groups.backend_names import NCCL_NAMES, NcclRequest
+from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
+from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric
+from tests.cuda.stub import control
+from tests.support.waiting import wait_until
+from tests.torch_versions.jobs import MODES, assert_recovers
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("baselines")]
+
+SETUP_S = 5
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+@pytest.mark.parametrize("mode", MODES)
+def test_recovery_gives_the_weights_of_torchrun(tmp_path, mode, layout):
+    outcome = assert_recovers(tmp_path, mode, layout, "nccl")
+    assert "[TC]" not in outcome.console, "the backend has logged a warning"
+
+
+@pytest.mark.parametrize("backend", sorted(NCCL_NAMES - {"nccl"}) or ["nccl"])
+@pytest.mark.parametrize("mode", MODES)
+def test_sends_between_two_of_three_ranks_survive_recoveries(tmp_path, mode, backend):
+    """With one rank for each root, a communicator is created as in a job of over 128 ranks."""
+    assert_recovers(tmp_path, mode, "sends", backend, TORCH_NCCL_RANKS_PER_ROOT="1")
+
+
+def test_self_test_passes(lane):
+    lane.spawn(nccl_check.main)
+
+
+def connect():
+    """Return Keepstep's fabric, and its group of two ranks."""
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank)
+    store = dist.FileStore(os.environ["TEST_STORE"])
+    fabric = NcclFabric("127.0.0.1", torch.device("cuda", rank))
+    return fabric, fabric.connect(store, rank, 2, 60)
+
+
+def all_reduce(group):
+    return group.allreduce([torch.ones(1, device="cuda")], dist.AllreduceOptions())
+
+
+def lose_the_peer():
+    fabric, group = connect()
+    all_reduce(group).wait()
+    if os.environ["RANK"] == "1":
+        os._exit(0)
+    return fabric, group
+
+
+def abort(fabric):
+    fabric.abort()
+    assert fabric.abort_communicators(30, 30) and fabric.drain(30)
+
+
+def fail_a_running_operation():
+    """Return the fabric and an operation that PyTorch has marked as failed. The abort follows a second later."""
+    fabric, group = lose_the_peer()
+    work = all_reduce(group)
+    control.inject_nccl_error()
+    wait_until(work.native.is_completed, 30, "the watchdog")
+    fabric.monitor = threading.Timer(1, abort, [fabric])
+    fabric.monitor.start()
+    return fabric, work
+
+
+def failed_wait_returns_only_after_the_abort():
+    fabric, work = fail_a_running_operation()
+    with pytest.raises(RuntimeError):
+        work.block_stream()
+    assert not fabric.monitor.is_alive()
+
+
+def failed_future_is_returned_only_after_the_abort():
+    fabric, work = fail_a_running_operation()
+    work.native_future()
+    assert fabric.failure and not fabric.monitor.is_alive()
+
+
+def watchdog_releases_no_kernel():
+    fabric, group = lose_the_peer()
+    all_reduce(group).block_stream()
+    control.inject_nccl_error()
+    wait_until(lambda: fabric.collect_errors() or fabric.failure, 30, "the watchdog")
+    time.sleep(1.5)
+    assert not torch.cuda.current_stream().query()
+    abort(fabric)
+
+
+def abort_frees_no_communicator_under_a_launch():
+    fabric, group = lose_the_peer()
+    control.variable("launch_blocks").value = 1
+    launching = threading.Thread(target=all_reduce, args=[group])
+    operations = control.totals()["nccl_operations"]
+    launching.start()
+    wait_until(lambda: control.totals()["nccl_operations"] > operations, 30, "the launch")
+    abort(fabric)
+    launching.join()
+    assert control.variable("queries_after_abort").value == 0
+
+
+def setup_times_out_without_holding_the_gil():
+    fabric, group = connect()
+    if os.environ["RANK"] == "1":
+        group._create_backend = lambda *_: os._exit(0)
+    seen = threading.Event()
+
+    def watch():
+        wait_until(lambda: group.connecting, 30, "the setup")
+        time.sleep(0.5)
+        if group.connecting:
+            seen.set()
+
+    threading.Thread(target=watch).start()
+    with pytest.raises(RuntimeError, match=r"setup of a process group failed.*timed out"):
+        all_reduce(group)
+    assert seen.is_set()
+    abort(fabric)
+
+
+def operation_may_outlast_the_setup_timeout():
+    fabric, group = connect()
+    control.configure(collective_ms=(SETUP_S + 2) * 1000)
+    all_reduce(group).wait()
+    abort(fabric)
+
+
+@pytest.mark.skipif(not NcclRequest().selects_nccl2, reason="needs the rewritten backend")
+@pytest.mark.parametrize(
+    "case",
+    [
+        failed_wait_returns_only_after_the_abort,
+        failed_future_is_returned_only_after_the_abort,
+        watchdog_releases_no_kernel,
+        abort_frees_no_communicator_under_a_launch,
+        setup_times_out_without_holding_the_gil,
+        operation_may_outlast_the_setup_timeout,
+    ],
+)
+def test_rewritten_backend(stub, case):
+    stub.spawn(case, ranks=2, **ENVIRONMENT, **{SETUP_TIMEOUT: str(SETUP_S)})
