@@ -43,10 +43,17 @@ LINES = (
     f"{KUBERNETES} train.py -- -x",
 )
 SCRIPT = """import json, os, sys
-if "RANK" not in os.environ:  # release 0.1.0 assigns ranks in init()
-    import keepstep
+if "RANK" not in os.environ:  # release 0.1.0 assigns ranks in init(), and requires a loop
+    import keepstep, torch
     run = keepstep.init()
     os.environ.update(RANK=str(run.rank), WORLD_SIZE=str(run.world_size))
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters())
+    run.protect(model=model, optimizer=optimizer)
+    for step in run.steps(torch.utils.data.DataLoader(torch.ones(1, 1))):
+        with step as batch:
+            model(batch).sum().backward()
+            optimizer.step()
 if os.environ["RANK"] == "0":
     with open(f"job-{os.getpid()}.json", "w") as file:
         json.dump({"world_size": int(os.environ["WORLD_SIZE"]), "arguments": sys.argv[1:]}, file)
@@ -160,7 +167,7 @@ def _record(release: Path) -> None:
             outcomes[line] = asdict(observe(line))
             console = outcomes[line].pop("console")
             print(f"{line}: {outcomes[line]}\n{console}")
-            if outcomes[line]["exit_code"] not in (0, EXIT_USAGE):
+            if outcomes[line]["exit_code"] != (0 if outcomes[line]["jobs"] else EXIT_USAGE):
                 sys.exit(
                     "the release neither ran nor refused this line: check that it supports this environment"
                 )
