@@ -9,6 +9,11 @@ from dataclasses import dataclass
 from keepstep.errors import KeepstepError
 
 COMMAND_TIMEOUT_S = 60.0
+# The settings that name a file for the job to read.
+FILE_SETTINGS = (
+    *("config", "policy", "net_topology", "ledger_key", "webhook_secret_file"),
+    *("tls_cert", "tls_key", "tls_ca"),
+)
 _MAX_REASON = 1000  # characters
 
 

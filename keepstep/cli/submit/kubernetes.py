@@ -25,7 +25,7 @@ def kubernetes(
     ctx: click.Context,
     script: Script = None,
     args: ScriptArgs = None,
-    image: Annotated[str, _option("--image", "IMAGE", "Container image with Keepstep and the script. Required.")] = "",
+    image: Annotated[str, _option("--image", "IMAGE", "Container image with Keepstep and the script. Required, unless --pod-template has one.")] = "",
     namespace: Annotated[str, _option("--namespace", "NAME", "Namespace. [default: that of kubectl]")] = "",
     context: Annotated[str, _option("--context", "NAME", "Context in the kubeconfig. [default: the current one]")] = "",
     cpu: Annotated[str, _option("--cpu", "CORES", "CPU request of each node pod, such as 8 or 500m. [default: 1 per rank]")] = "",
@@ -37,15 +37,15 @@ def kubernetes(
     toleration: Annotated[list[str] | None, _option("--toleration", "TAINT", "Taint that all pods tolerate, as KEY=VALUE:EFFECT. VALUE and EFFECT are optional. Repeatable.")] = None,
     pod_label: Annotated[list[str] | None, _option("--pod-label", "KEY=VALUE", "Label of all pods and other objects. Repeatable.")] = None,
     pod_annotation: Annotated[list[str] | None, _option("--pod-annotation", "KEY=VALUE", "Annotation of the node pods, such as their Multus networks. Repeatable.")] = None,
-    pod_template: Annotated[str, _option("--pod-template", "FILE", "YAML or JSON with any other fields of the pods.")] = "",
+    pod_template: Annotated[str, _option("--pod-template", "FILE", "YAML or JSON with a Pod, a Job, a PyTorchJob, or only some fields of the pods. It also gives defaults for the options.")] = "",
     queue: Annotated[str, _option("--queue", "NAME", "Kueue LocalQueue that admits the node pods.")] = "",
     env: Annotated[list[str] | None, _option("--env", "KEY=VALUE", "Environment variable for all pods. Repeatable.")] = None,
     env_from_secret: Annotated[list[str] | None, _option("--env-from-secret", "NAME", "Secret whose keys become environment variables. Repeatable.")] = None,
     image_pull_secret: Annotated[str, _option("--image-pull-secret", "NAME", "Secret with the registry's credentials.")] = "",
     service_account: Annotated[str, _option("--service-account", "NAME", "Service account of the node pods. [default: no API access]")] = "",
     storage_class: Annotated[str, _option("--storage-class", "NAME", "StorageClass of the controller's volume. [default: the cluster's]")] = "",
-    run_as_user: Annotated[str, _option("--run-as-user", "UID", "User and group ID of the containers. [default: 1000]")] = "1000",
-    grace_period: Annotated[str, _option("--grace-period", "DURATION", "Time that an evicted pod has to migrate its ranks and exit. [default: 5min]")] = "5min",
+    run_as_user: Annotated[str, _option("--run-as-user", "UID", "User and group ID of the containers. [default: 1000]")] = "",
+    grace_period: Annotated[str, _option("--grace-period", "DURATION", "Time that an evicted pod has to migrate its ranks and exit. [default: 5min]")] = "",
     wait: Annotated[str, _option("--wait", "DURATION", "How long the pods may take to be scheduled before the job is removed; 0 leaves it queued. [default: 2min]")] = "2min",
 ) -> None:  # fmt: skip
     """Submit a job to Kubernetes.
@@ -56,9 +56,20 @@ def kubernetes(
     from keepstep.platforms.kubernetes import options
     from keepstep.platforms.kubernetes.kubectl import Kubectl
     from keepstep.platforms.kubernetes.manifests import RUN_DIRECTORY, build_manifests
-    from keepstep.platforms.kubernetes.pod_template import read_pod_templates
+    from keepstep.platforms.kubernetes.pod_template import PodTemplates, read_pod_templates
     from keepstep.platforms.kubernetes.submit import submit
 
+    templates = read_pod_templates(pod_template) if pod_template else PodTemplates()
+    taken = _options_from_template(ctx, templates.options)
+    ctx.obj |= {key: text for key, text in taken.items() if key not in ctx.params}
+    image = taken.get("image", image)
+    namespace = taken.get("namespace", namespace)
+    run_as_user = taken.get("run_as_user", run_as_user)
+    grace_period = taken.get("grace_period", grace_period) or "5min"
+    default_user = None if templates.is_complete else options.DEFAULT_USER
+    if taken:
+        flags = (f"--{key.replace('_', '-')}={text}" for key, text in taken.items())
+        warn(f"from {pod_template}: {shlex.join(flags)}")
     job = options.checked_submission(resolve_submission(ctx, script, args, shares_files=False))
     if not image:
         raise UsageError("--image is required before SCRIPT: keepstep submit kubernetes --image IMAGE SCRIPT")
@@ -74,18 +85,24 @@ def kubernetes(
         tolerations=tuple(map(options.parse_toleration, toleration or ())),
         labels=options.parse_metadata("--pod-label", pod_label or ()),
         annotations=options.parse_metadata("--pod-annotation", pod_annotation or ()),
-        queue=queue,
-        templates=read_pod_templates(pod_template) if pod_template else {},
+        queue=taken.get("queue", queue),
+        templates=templates.by_component,
+        has_complete_template=templates.is_complete,
         env=options.parse_env(env or ()),
         secrets=tuple(env_from_secret or ()),
         pull_secret=image_pull_secret,
-        service_account=service_account,
+        service_account=taken.get("service_account", service_account),
         storage_class=storage_class,
-        user=_parse("--run-as-user", run_as_user, parsers.integer(0, 2**31 - 1)),
+        user=_parse("--run-as-user", run_as_user, parsers.integer(0, 2**31 - 1))
+        if run_as_user
+        else default_user,
         grace_period_s=math.ceil(_parse("--grace-period", grace_period, parsers.positive_duration)),
     )
     wait_s = _parse("--wait", wait, parsers.duration)
-    manifests = build_manifests(job, pods)
+    warnings = [f"{pod_template}: {text}" for text in templates.warnings]
+    manifests = build_manifests(job, pods, warnings.append)
+    for text in warnings:
+        warn(f"warning: {text}")
     if job.dry_run:
         from keepstep.platforms.kubernetes.dry_run import as_yaml
 
@@ -108,6 +125,16 @@ def kubernetes(
         f"  status:  {prefix} exec job/{name} -- keepstep status --run {RUN_DIRECTORY}",
         f"  delete:  {prefix} delete job {name}",
     )
+
+
+def _options_from_template(ctx: click.Context, implied: dict[str, str]) -> dict[str, str]:
+    """Return those of a template's options that the command line does not set."""
+    given = {*ctx.obj, *(key for key, value in ctx.params.items() if value)}
+    if "nnodes" in given:
+        given.add("nodes")
+    if "gpus_per_node" in given:  # the template's ranks were meant for its own number of GPUs
+        given.add("nproc_per_node")
+    return {key: text for key, text in implied.items() if key not in given}
 
 
 def _memory(text: str) -> int:

@@ -56,10 +56,6 @@ _NOT_PASSED = (
     *("bind", "controller_port", "token_file"),
 )
 _RUN_FLAGS = tuple(flag for flag in FLAGS if "run" in flag.commands)
-_FILES = (
-    *("config", "policy", "net_topology", "ledger_key", "webhook_secret_file"),
-    *("tls_cert", "tls_key", "tls_ca"),
-)
 
 
 class SubmitCommand(LaunchCommand):
@@ -153,11 +149,12 @@ def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: boo
     """Resolve the options as the job's controller will, so that a mistake does not wait in the queue."""
     from keepstep.config.options import resolve_run_options
     from keepstep.config.script_check import Launch, check_script, is_command
+    from keepstep.platforms.api import FILE_SETTINGS
 
     module, no_python = (key in given and "run_path" not in given for key in ("module", "no_python"))
     launch: Launch = "program" if no_python else "module" if module else "script"
     resolve_run_options(
-        {key: text for key, text in given.items() if shares_files or key not in _FILES},
+        {key: text for key, text in given.items() if shares_files or key not in FILE_SETTINGS},
         script=script,
         args=(),
         launch=launch,

@@ -9,23 +9,28 @@ of a pod's volumes. So if the controller mounts the user's, the Job NAME-setup m
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import re
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from keepstep.exit_codes import EXIT_JOB_FAILED, EXIT_TEMPFAIL
 from keepstep.platforms.api import Submission
 from keepstep.platforms.kubernetes.options import (
     CONTROLLER,
+    DEFAULT_USER,
     GPU,
     KUEUE_PREFIX,
     NODE,
+    POD_FIELDS,
     QUEUE_LABEL,
     SHARED_MEMORY,
     STATE_DIRECTORY,
+    STATE_VOLUME,
     PodOptions,
     check_checkpoint_volume,
 )
-from keepstep.platforms.kubernetes.pod_template import merged, shared_with_controller
+from keepstep.platforms.kubernetes.pod_merge import drop_contradicted_defaults, merged, shared_with_controller
 
 Manifest = dict[str, Any]
 
@@ -34,6 +39,7 @@ DASHBOARD_PORT = 29401  # on loopback, for kubectl port-forward
 RUN_DIRECTORY = f"{STATE_DIRECTORY}/run"
 INSTANCE_LABEL = "app.kubernetes.io/instance"
 COMPONENT_LABEL = "app.kubernetes.io/component"
+AGENT_COMMAND = ["keepstep", "agent"]
 SETUP = "setup"
 TOKEN_KEY = "token"
 RANK_MEMORY_BYTES = 2 << 30  # the default request; a pod without requests is the first to be evicted
@@ -63,7 +69,7 @@ def queue_of(job: Manifest) -> str:
     return str(job["metadata"].get("labels", {}).get(QUEUE_LABEL, ""))
 
 
-def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
+def build_manifests(job: Submission, pods: PodOptions, warn: Callable[[str], None]) -> list[Manifest]:
     """Return all objects, the controller's Job first and the nodes' last. The Secret is still empty.
 
     Raises:
@@ -89,13 +95,18 @@ def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
         return result
 
     nodes = _nodes_job(job, pods)
-    check_checkpoint_volume(job, nodes["template"]["spec"])
-    controller = _controller_job(job, pods, nodes["template"]["spec"].get("nodeSelector", {}))
+    check_checkpoint_volume(job, nodes["template"]["spec"], warn)
+    _warn_about_ownership(pods, nodes["template"]["spec"]["securityContext"], warn)
+    controller = _controller_job(job, pods, nodes["template"]["spec"].get("nodeSelector", {}), warn)
     template, setup = controller["template"], []
-    ownership = {"fsGroup": pods.user, "fsGroupChangePolicy": "OnRootMismatch"}
+    ownership = {
+        "fsGroup": DEFAULT_USER if pods.user is None else pods.user,
+        "fsGroupChangePolicy": "OnRootMismatch",
+    }
     security = ownership | template["spec"]["securityContext"]
     if len(template["spec"]["volumes"]) > 1:
         setup = [job_manifest(f"{name}-{SETUP}", _setup_job(job, template, security))]
+        _join_group(template["spec"], security["fsGroup"])
     else:
         template["spec"]["securityContext"] = security
     rbac = "rbac.authorization.k8s.io"
@@ -134,7 +145,7 @@ def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
             f"{rbac}/v1",
             "RoleBinding",
             roleRef={"apiGroup": rbac, "kind": "Role", "name": name},
-            subjects=[{"kind": "ServiceAccount", "name": name}],
+            subjects=[{"kind": "ServiceAccount", "name": template["spec"].get("serviceAccountName", name)}],
         ),
         manifest("policy/v1", "PodDisruptionBudget", spec=budget),
         *setup,
@@ -142,7 +153,27 @@ def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
     ]
 
 
-def _controller_job(job: Submission, pods: PodOptions, node_selector: Mapping[str, str]) -> Manifest:
+def _warn_about_ownership(pods: PodOptions, security: Manifest, warn: Callable[[str], None]) -> None:
+    """Warn about writable claims if the pods have only a user, which may not be that of the files."""
+    claims = sorted({claim for claim, read_only in pods.volumes.values() if not read_only})
+    if claims and pods.user and not security.keys() & {"fsGroup", "supplementalGroups"}:
+        warn(
+            f"user {pods.user} cannot write to --volume {', '.join(claims)} if it belongs to root, as new claims "
+            "often do. To change the group of its files, add a --pod-template with "
+            f"spec: {{securityContext: {{fsGroup: {pods.user}}}}}"
+        )
+
+
+def _join_group(pod: Manifest, group: int) -> None:
+    """Make the pod's user a member of the group that owns the controller's volume."""
+    security = pod["securityContext"]
+    if (security | pod["containers"][0]["securityContext"]).get("runAsGroup") != group:
+        security["supplementalGroups"] = merged(security.get("supplementalGroups"), [group])
+
+
+def _controller_job(
+    job: Submission, pods: PodOptions, node_selector: Mapping[str, str], warn: Callable[[str], None]
+) -> Manifest:
     arguments = [
         "--bind=$(POD_IP)",
         f"--job={job.name}",
@@ -159,18 +190,33 @@ def _controller_job(job: Submission, pods: PodOptions, node_selector: Mapping[st
         {
             "command": ["keepstep", "controller"],
             "args": arguments,
-            "env": _env(job, pods, ("POD_IP", "status.podIP"), defaults),
+            "env": _env(job, pods, "POD_IP", defaults),
             "ports": [{"name": CONTROLLER, "containerPort": PORT}],
         },
-        {STATE_DIRECTORY: {"name": "state", "persistentVolumeClaim": {"claimName": job.name}}},
+        {STATE_DIRECTORY: {"name": STATE_VOLUME, "persistentVolumeClaim": {"claimName": job.name}}},
     )
+    share = shared_with_controller(job, pods)
     pod["serviceAccountName"] = job.name
+    has_own_account = "serviceAccountName" in pods.templates.get(CONTROLLER, {}).get("spec", {})
+    # Every pod of the namespace may have the account `default`, so that one must not get the controller's Role.
+    if share.account_users and pods.service_account not in ("", "default") and not has_own_account:
+        pod["serviceAccountName"] = pods.service_account
+        warn(
+            f"the controller uses the service account {pods.service_account} for {', '.join(share.account_users)}, "
+            f"so that account may patch the Job {nodes_job(job.name)}"
+        )
+    pod["automountServiceAccountToken"] = True
+    for volume in share.missing:
+        warn(
+            f"the controller cannot share the nodes' files in the volume {volume}: if it needs them, define a "
+            f"volume of that name in a template for the container {CONTROLLER}"
+        )
     # It runs the same image, but should not share a machine with ranks.
     pod |= _present(nodeSelector={key: node_selector[key] for key in PLATFORM_LABELS if key in node_selector})
     away = [{"weight": 100, "podAffinityTerm": _machines_of(job, NODE)}]
     pod["affinity"] = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": away}}
     template = {"metadata": {"labels": _labels(job, pods, CONTROLLER)}, "spec": pod}
-    template = merged(template, shared_with_controller(pods.templates.get(NODE, {})))
+    template = merged(template, share.template)
     return {
         "backoffLimit": CONTROLLER_RETRIES,
         # With a failure policy, the next pod starts only after this one has exited: the ledger has one writer.
@@ -235,18 +281,19 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
         pods,
         NODE,
         {
-            "command": ["keepstep", "agent"],
+            "command": list(AGENT_COMMAND),
             "args": arguments,
-            "env": _env(job, pods, ("POD_NODE", "spec.nodeName"), defaults),
+            "env": _env(job, pods, "POD_NODE", defaults),
             "resources": _present(requests=_present(cpu=pods.cpu, **limits), limits=limits),
         },
         {
-            STATE_DIRECTORY: {"name": "state", "emptyDir": {}},
+            STATE_DIRECTORY: {"name": STATE_VOLUME, "emptyDir": {}},
             SHARED_MEMORY: {"name": "shm", "emptyDir": {"medium": "Memory"}},
         },
     )
     pod |= _present(serviceAccountName=pods.service_account, nodeSelector=dict(pods.node_selector))
-    pod["automountServiceAccountToken"] = bool(pods.service_account)
+    if not pods.has_complete_template:
+        pod["automountServiceAccountToken"] = bool(pods.service_account)
     pod["shareProcessNamespace"] = True  # the pause container then reaps the children of killed workers
     # Agents are named after their machines, and a spare beside its rank would fail with it.
     apart = [_machines_of(job, NODE)]
@@ -259,7 +306,7 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
         ),
     ]
     if pods.resources and not pods.user:  # RDMA locks memory. A capability has no effect for other users.
-        pod["containers"][0]["securityContext"]["capabilities"]["add"] = ["IPC_LOCK"]
+        pod["containers"][0]["securityContext"].setdefault("capabilities", {})["add"] = ["IPC_LOCK"]
     labels = {**pods.labels, **_present(**{QUEUE_LABEL: pods.queue}), **selector(job.name, NODE)}
     template = {"metadata": _present(labels=labels, annotations=dict(pods.annotations)), "spec": pod}
     requests = {"cpu": str(job.ranks_per_node), "memory": _quantity(job.ranks_per_node * RANK_MEMORY_BYTES)}
@@ -280,13 +327,24 @@ def _customised(
     template: Manifest, pods: PodOptions, component: str, requests: Mapping[str, str]
 ) -> Manifest:
     """Apply the user's pod template, and then the default `requests` for resources that have no amount."""
-    template = merged(template, pods.templates.get(component, {}))
+    patch = pods.templates.get(component, {})
+    [container] = patch.get("spec", {}).get("containers", [{}])
+    # An option's request must not exceed the template's limit. Without a request, the limit is requested.
+    generated = template["spec"]["containers"][0].get("resources", {}).get("requests", {})
+    for name, limit in container.get("resources", {}).get("limits", {}).items():
+        must_equal_limit = name not in ("cpu", "memory", "ephemeral-storage")
+        if name in generated and (must_equal_limit or _amount(generated[name]) > _amount(limit)):
+            del generated[name]
+    template = merged(template, patch)
     pod = template["spec"]
+    if pods.user is not None and pod["securityContext"].get("runAsUser") != pods.user:
+        pod["containers"][0]["securityContext"].setdefault("runAsUser", pods.user)
+    drop_contradicted_defaults(pod)
+    if pod.get("resources"):  # the defaults could exceed these amounts, which are for the whole pod
+        return template
     resources = pod["containers"][0].setdefault("resources", {})
     unlimited = {name: amount for name, amount in requests.items() if name not in resources.get("limits", {})}
     resources["requests"] = unlimited | resources.get("requests", {})
-    if pod.get("hostNetwork"):  # the host's DNS does not know the controller's Service
-        pod.setdefault("dnsPolicy", "ClusterFirstWithHostNet")
     return template
 
 
@@ -313,35 +371,51 @@ def _pod(
         **container,
         envFrom=[{"secretRef": {"name": secret}} for secret in pods.secrets],
         volumeMounts=mounts,
-        securityContext={"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
         terminationMessagePolicy="FallbackToLogsOnError",
     )
-    return _present(
+    pod = _present(
         restartPolicy="Never",
         terminationGracePeriodSeconds=pods.grace_period_s,
         priorityClassName=pods.priority_class,
         imagePullSecrets=[{"name": pods.pull_secret}] if pods.pull_secret else [],
-        securityContext={
-            "runAsNonRoot": pods.user != 0,
-            "runAsUser": pods.user,
-            "runAsGroup": pods.user,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
         tolerations=[*gpu_taint, *pods.tolerations],
         containers=[container],
         volumes=[*own.values(), *claims.values()],
-    ) | {"enableServiceLinks": False}
+    )
+    pod["enableServiceLinks"] = False
+    _set_security_defaults(pod, pods, component)
+    return pod
 
 
-def _env(
-    job: Submission, pods: PodOptions, own_field: tuple[str, str], defaults: Mapping[str, str]
-) -> list[Manifest]:
+def _set_security_defaults(pod: Manifest, pods: PodOptions, component: str) -> None:
+    """Meet the `restricted` Pod Security level, unless a complete template may rely on what that forbids."""
+    [container] = pod["containers"]
+    pod["securityContext"] = {}
+    container["securityContext"] = {}
+    if not pods.has_complete_template:
+        pod["securityContext"] = {
+            "runAsNonRoot": pods.user != 0,
+            "runAsUser": pods.user,
+            "runAsGroup": pods.user,
+        }
+    elif component == NODE:
+        return
+    elif not pods.user:
+        # Root needs its capabilities to reach the same files as on the nodes.
+        spec = pods.templates[NODE]["spec"]
+        security = spec.get("securityContext", {}) | spec["containers"][0].get("securityContext", {})
+        if not security.get("runAsNonRoot"):
+            return
+    pod["securityContext"]["seccompProfile"] = {"type": "RuntimeDefault"}
+    container["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+
+
+def _env(job: Submission, pods: PodOptions, variable: str, defaults: Mapping[str, str]) -> list[Manifest]:
     """Return a container's variables. Settings in `defaults` yield to --env and to flags."""
-    variable, path = own_field
     values = {**defaults, **{name: _literal(value) for name, value in pods.env.items()}}
     return [
         {"name": "KEEPSTEP_JOB_TOKEN", "valueFrom": {"secretKeyRef": {"name": job.name, "key": TOKEN_KEY}}},
-        {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}},
+        {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": POD_FIELDS[variable]}}},
         *({"name": name, "value": value} for name, value in values.items()),
     ]
 
@@ -363,6 +437,14 @@ def _quantity(size_bytes: int) -> str:
         return ""
     units = (("Gi", 1 << 30), ("Mi", 1 << 20), ("", 1))
     return next(f"{size_bytes // unit}{suffix}" for suffix, unit in units if size_bytes % unit == 0)
+
+
+def _amount(quantity: object) -> float:
+    """Return the value of a quantity such as 500m or 2Gi, or infinity if it has another form."""
+    if (found := re.fullmatch(r"([0-9]*\.?[0-9]+)([mkKMGT]?)(i?)", str(quantity))) is None:
+        return math.inf
+    power = {"m": -1, "": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4}[found[2]]
+    return float(found[1]) * math.pow(1024 if found[3] else 1000, power)
 
 
 def _present(**fields: Any) -> Manifest:

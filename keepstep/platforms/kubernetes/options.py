@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 from typing import Any
@@ -14,6 +14,8 @@ from keepstep.inputs.messages import quoted
 from keepstep.platforms.api import Submission
 
 STATE_DIRECTORY = "/var/lib/keepstep"
+STATE_VOLUME = "state"
+DEFAULT_USER = 1000
 SHARED_MEMORY = "/dev/shm"
 CONTROLLER, NODE = "controller", "node"
 GPU = "nvidia.com/gpu"
@@ -32,7 +34,8 @@ _TOLERATION = re.compile(
     rf"(?P<key>{_LABEL_KEY.pattern})(=(?P<value>[\w.-]*))?(:(?P<effect>NoSchedule|PreferNoSchedule|NoExecute))?"
 )
 _TEMPORARY_VOLUMES = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}
-OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "POD_IP", "POD_NODE")
+POD_FIELDS = {"POD_IP": "status.podIP", "POD_NODE": "spec.nodeName"}
+OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", *POD_FIELDS)
 _FIXED_FLAGS = {
     "log-dir": f"the run directory is on the controller's volume, in {STATE_DIRECTORY}",
     "takeover-timeout": "Kubernetes replaces the controller",
@@ -55,6 +58,8 @@ class PodOptions:
         templates: The user's pod templates, by component.
         secrets: The Secrets whose keys become environment variables.
         service_account: The account of the node pods, which otherwise have no API token.
+        user: The UID of Keepstep's containers, or None for the image's.
+        has_complete_template: Whether the nodes' template replaces Keepstep's security defaults.
         grace_period_s: The time between SIGTERM and SIGKILL.
     """
 
@@ -76,7 +81,8 @@ class PodOptions:
     pull_secret: str = ""
     service_account: str = ""
     storage_class: str = ""
-    user: int = 1000
+    user: int | None = DEFAULT_USER
+    has_complete_template: bool = False
     grace_period_s: int = 300
 
     def __post_init__(self) -> None:
@@ -195,8 +201,8 @@ def checked_submission(job: Submission) -> Submission:
     return job
 
 
-def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any]) -> None:
-    """Raise UsageError unless the job's checkpoints, if any, outlive a node pod with this spec."""
+def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any], warn: Callable[[str], None]) -> None:
+    """Raise UsageError if the job's checkpoints cannot outlive a node pod with this spec, and warn if in doubt."""
     [container] = pod["containers"]
     variables = {variable["name"]: variable.get("value") for variable in container["env"]}
     if not (directory := job.value_of("checkpoint-dir") or variables.get("KEEPSTEP_CHECKPOINT_DIR")):
@@ -205,18 +211,37 @@ def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any]) -> None:
     path = PurePosixPath(
         posixpath.normpath(posixpath.join(str(container.get("workingDir", "")), str(directory)))
     )
-    if not path.is_absolute():
-        raise UsageError(f"{subject} must be an absolute path on a --volume")
     mounts = {PurePosixPath(mount["mountPath"]): mount for mount in container["volumeMounts"]}
-    mount = next((mounts[parent] for parent in (path, *path.parents) if parent in mounts), None)
-    volume = mount and next((volume for volume in pod["volumes"] if volume["name"] == mount["name"]), None)
-    if not mount or not volume or volume.keys() & _TEMPORARY_VOLUMES:
+    # A volume that has only a name is an emptyDir.
+    persistent = {
+        volume["name"]: volume for volume in pod["volumes"] if volume.keys() - {"name", *_TEMPORARY_VOLUMES}
+    }
+    if path.is_absolute():
+        candidates = [mounts[parent] for parent in (path, *path.parents) if parent in mounts][:1]
+    else:
+        candidates = list(mounts.values())
+    candidates = [mount for mount in candidates if mount["name"] in persistent]
+    if not candidates:
         raise UsageError(
             f"{subject} is on no persistent volume, so its checkpoints would be lost with the pods: add "
             "--volume CLAIM:PATH, with a claim that all nodes can mount"
         )
-    if any(isinstance(part, dict) and part.get("readOnly") for part in (mount, *volume.values())):
-        raise UsageError(f"{subject} is on the read-only volume at {mount['mountPath']}: use a writable one")
+    writable = [
+        mount["mountPath"] for mount in candidates if not _is_read_only(mount, persistent[mount["name"]])
+    ]
+    if not writable:
+        raise UsageError(
+            f"{subject} is on the read-only volume at {candidates[0]['mountPath']}: use a writable one"
+        )
+    if not path.is_absolute():
+        warn(
+            f"{subject} is relative to the image's WORKDIR, and its checkpoints are lost with the pods unless "
+            f"that puts it in {' or '.join(writable)}: give an absolute path to be sure"
+        )
+
+
+def _is_read_only(mount: Mapping[str, Any], volume: Mapping[str, Any]) -> bool:
+    return any(isinstance(part, dict) and part.get("readOnly") for part in (mount, *volume.values()))
 
 
 def _require_utf8(text: str, what: str) -> None:

@@ -1,91 +1,92 @@
-"""Read the file of `--pod-template`, and merge its templates into the pods that Keepstep generates."""
+"""Turn the pods in the file of `--pod-template` into templates that can run Keepstep's command.
+
+A template is complete if its main container has an image. It then keeps the defaults of Kubernetes, as in a plain
+Job. Any other template only adds to Keepstep's pods.
+"""
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Iterator
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 import yaml
 
 from keepstep.errors import UsageError
-from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import read_text
 from keepstep.inputs.limits import MAX_NESTING, MAX_SETTINGS_BYTES
 from keepstep.platforms.kubernetes.options import (
     CONTROLLER,
     GPU,
+    KUEUE_PREFIX,
     NODE,
     OWN_LABELS,
     OWN_VARIABLES,
+    POD_FIELDS,
+    QUEUE_LABEL,
     STATE_DIRECTORY,
+    STATE_VOLUME,
+)
+from keepstep.platforms.kubernetes.pod_merge import ITEM_KEYS, PodTemplate
+from keepstep.platforms.kubernetes.template_file import (
+    EXPECTED,
+    FileObject,
+    mapping_at,
+    parse_objects,
+    replica_count,
 )
 
-PodTemplate = dict[str, Any]
-
-MAX_VALUES = 100_000  # after expanding aliases
-_CONTAINER = "spec.containers"
-# The field that identifies a list's items. Other lists are concatenated.
-_ITEM_KEYS = {"volumeMounts": "mountPath", **dict.fromkeys(("env", "volumes", "imagePullSecrets"), "name")}
+_CONTAINERS = ("spec.containers", "spec.initContainers")
+_CONTAINER_MAPPINGS = (
+    *("securityContext", "securityContext.capabilities", "env.valueFrom", "env.valueFrom.fieldRef"),
+    *("resources", "resources.requests", "resources.limits"),
+)
 # The fields that Keepstep reads, or that an empty value must not remove. The API server checks the others.
 _MAPPINGS = (
     *("metadata", "metadata.labels", "metadata.annotations", "spec", "spec.nodeSelector"),
-    *("spec.securityContext", "spec.affinity", f"{_CONTAINER}.securityContext"),
-    *(f"{_CONTAINER}.resources{part}" for part in ("", ".requests", ".limits")),
+    *("spec.securityContext", "spec.affinity"),
+    *(f"{container}.{name}" for container in _CONTAINERS for name in _CONTAINER_MAPPINGS),
 )
 _LISTS = (
-    *(_CONTAINER, "spec.volumes", "spec.tolerations", "spec.imagePullSecrets"),
-    *(f"{_CONTAINER}.{name}" for name in ("env", "envFrom", "volumeMounts")),
+    *(*_CONTAINERS, "spec.volumes", "spec.tolerations", "spec.imagePullSecrets"),
+    *(f"{container}.{name}" for container in _CONTAINERS for name in ("env", "envFrom", "volumeMounts")),
 )
-_OWN = "Keepstep sets it"
-_RESERVED = {
-    "spec.terminationGracePeriodSeconds": "use --grace-period",
-    "spec.serviceAccountName": "use --service-account",
-    "spec.volumes.state": _OWN,
-    f"{_CONTAINER}.image": "use --image",
-    f"{_CONTAINER}.volumeMounts.{STATE_DIRECTORY}": _OWN,
-    **{f"{_CONTAINER}.{name}": "give SCRIPT and its arguments" for name in ("command", "args")},
-    **{f"{_CONTAINER}.resources.{kind}.{GPU}": "use --gpus-per-node" for kind in ("requests", "limits")},
-    **{f"{_CONTAINER}.env.{name}": _OWN for name in OWN_VARIABLES},
-    **{f"{place}.securityContext.runAsUser": "use --run-as-user" for place in ("spec", _CONTAINER)},
-    **{f"metadata.labels.{name}": _OWN for name in OWN_LABELS},
-}
+_SCALAR_LISTS = (
+    "spec.securityContext.supplementalGroups",
+    "spec.containers.securityContext.capabilities.add",
+)
+_PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
+# Kubernetes adds these labels and annotations to the pods of a Job, so `kubectl get` prints them.
+_JOB_LABELS = ("controller-uid", "job-name")
+_JOB_PREFIX = "batch.kubernetes.io/"
 
 
-class _Loader(yaml.SafeLoader):
-    """Keeps dates as text, and rejects a repeated key, of which PyYAML would keep the last."""
+@dataclass(slots=True, kw_only=True)
+class PodTemplates:
+    """The content of a template file.
 
-    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        node, seen = super().compose_mapping_node(anchor), set()
-        for key, _ in node.value:
-            if isinstance(key, yaml.ScalarNode):
-                if key.value in seen:
-                    raise yaml.MarkedYAMLError(
-                        problem=f"{key.value} is set twice", problem_mark=key.start_mark
-                    )
-                seen.add(key.value)
-        return node
+    Attributes:
+        by_component: Templates with `metadata` and exactly one container.
+        options: The text of the options that the file implies, by key, such as gpus_per_node.
+        warnings: What Keepstep does not use.
+    """
 
-    def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        super().flatten_mapping(node)
-        if len(node.value) > MAX_VALUES:
-            raise ValueError(f"a mapping has more than {MAX_VALUES:,} values")
+    by_component: dict[str, PodTemplate] = field(default_factory=dict)
+    options: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
 
-
-_Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
+    @property
+    def is_complete(self) -> bool:
+        return "image" in self.options
 
 
-def read_pod_templates(path: str) -> dict[str, PodTemplate]:
-    """Return the file's templates by component, each with `metadata` and one container. Raises UsageError."""
-    text, templates = read_text(path, limit_bytes=MAX_SETTINGS_BYTES), {}
+def read_pod_templates(path: str) -> PodTemplates:
+    """Read a template file. Raises UsageError."""
+    text = read_text(path, limit_bytes=MAX_SETTINGS_BYTES)
     try:
-        is_json = path.lower().endswith(".json")
-        for document in [parse_json(text, path)] if is_json else yaml.load_all(text, _Loader):
-            if document is not None:
-                template = _checked(document)
-                if (component := template["spec"]["containers"][0]["name"]) in templates:
-                    raise ValueError(f"two templates are for the container {component}")
-                templates[component] = template
+        if not (objects := parse_objects(text, path)):
+            raise UsageError(f"{path} is empty: a pod template has metadata or spec")
+        return _templates_of(objects)
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise UsageError(f"{path}{line}: not valid YAML: {error.problem}") from None
@@ -93,102 +94,197 @@ def read_pod_templates(path: str) -> dict[str, PodTemplate]:
         raise UsageError(f"{path}: the nesting is deeper than the limit of {MAX_NESTING} levels") from None
     except (yaml.YAMLError, ValueError) as error:
         raise UsageError(f"{path}: {str(error).splitlines()[0]}") from None
-    if not templates:
-        raise UsageError(f"{path} is empty: a pod template has metadata or spec")
-    return templates
+
+
+def _templates_of(objects: list[FileObject]) -> PodTemplates:
+    result = PodTemplates()
+    has_job = any(source.is_job for source in objects)
+    unused = []
+    for source in objects:
+        if not source.pods:
+            unused.append(str(source))
+            continue
+        template, nodes = _training_pod(source, result.warnings.append)
+        container = _main_container(template)
+        component = CONTROLLER if container.get("name") == CONTROLLER and not source.is_job else NODE
+        if has_job and source.kind == "Pod" and component == NODE:  # a helper, such as etcd
+            unused.append(str(source))
+            continue
+        if component in result.by_component:
+            raise ValueError(f"two templates are for the {component} pods: keep one")
+        _adapt(template, container, result.warnings.append)
+        result.by_component[component] = template
+        if component == NODE:
+            result.options = _take_options(template, source, nodes)
+    if not result.by_component:
+        raise ValueError(f"found no pod in {', '.join(unused[:5])}: {EXPECTED}")
+    if unused:
+        result.warnings.append(f"not creating {', '.join(unused)}: use kubectl for those that the pods need")
+    return result
+
+
+def _training_pod(source: FileObject, warn: Callable[[str], None]) -> tuple[PodTemplate, int]:
+    """Return the pod that the object's ranks run in, and the number of such pods."""
+    templates = {pod.role: _checked(pod.template) for pod in source.pods}
+    counts = {pod.role: replica_count(pod.replicas) for pod in source.pods}
+    # Beside pods with GPUs, one without them is a launcher.
+    roles = [role for role in templates if _gpus(_main_container(templates[role]))] or list(templates)
+    chosen = max(roles, key=lambda role: (counts[role], "worker" in role.lower()))
+    if others := [role for role in templates if templates[role] != templates[chosen]]:
+        warn(f"all nodes use the pod of {chosen}, not that of {', '.join(others)}")
+    return templates[chosen], sum(counts[role] for role in roles)
 
 
 def _checked(document: Any) -> PodTemplate:
-    """Return a bare template, or that of a Pod or a PodTemplate. Raises ValueError."""
-    if isinstance(document, dict) and document.get("kind") == "PodTemplate":
-        document = document.get("template")
-    if not isinstance(document, dict) or document.get("kind", "Pod") != "Pod":
-        raise ValueError("expected a Pod, a PodTemplate, or a pod's metadata and spec")
-    if unknown := [key for key in document if key not in ("apiVersion", "kind", "metadata", "spec")]:
+    """Return a template with `metadata` and at least one container. Raises ValueError."""
+    if not isinstance(document, dict):
+        raise ValueError(EXPECTED)
+    if unknown := [
+        key for key in document if key not in ("apiVersion", "kind", "metadata", "spec", "status")
+    ]:
         raise ValueError(f"a pod template has metadata and spec, not {unknown[0]!r}")
-    for count, field in enumerate(_fields(document, "", 1)):
-        if field in _RESERVED:
-            raise ValueError(f"a pod template cannot set {field}: {_RESERVED[field]}")
-        if count > MAX_VALUES:
-            raise ValueError(f"the template has more than {MAX_VALUES:,} values")
+    _check_types(document, "")
+    metadata = document.get("metadata", {})
     spec = document.get("spec", {})
-    if spec.get("restartPolicy", "Never") != "Never":
-        raise ValueError("spec.restartPolicy must be Never: the Job replaces a failed pod")
-    container, *others = spec.get("containers") or [{}]
-    if others or container.get("name", NODE) not in (NODE, CONTROLLER):
-        raise ValueError(
-            f"{_CONTAINER} must have one container, named {NODE} or {CONTROLLER}. Put sidecars in "
-            "initContainers, with restartPolicy: Always"
-        )
-    metadata = {
-        key: value for key, value in document.get("metadata", {}).items() if key not in ("name", "namespace")
-    }
-    return {"metadata": metadata, "spec": {**spec, "containers": [{"name": NODE, **container}]}}
+    spec["containers"] = spec.get("containers") or [{}]
+    if "uid" in metadata:  # the pod was exported from a cluster, whose scheduler chose this machine
+        spec.pop("nodeName", None)
+        metadata = {key: metadata[key] for key in ("labels", "annotations") if key in metadata}
+    metadata = {key: value for key, value in metadata.items() if key not in ("name", "namespace")}
+    template = {"metadata": metadata, "spec": spec}
+    return _without_nulls(template) if _main_container(template).get("image") else template
 
 
-def _fields(value: Any, field: str, depth: int, *, is_item: bool = False) -> Iterator[str]:
-    """Yield the dotted name of every value, such as spec.containers.env.HOME. Raises ValueError for a bad type."""
-    if depth > MAX_NESTING:
-        raise RecursionError
-    yield field
-    if field in _MAPPINGS and not isinstance(value, dict):
-        raise ValueError(f"{field} must be a mapping")
-    if field in _LISTS and not isinstance(value, dict if is_item else list):
-        raise ValueError(f"{field} must be a list of mappings")
-    if field in _LISTS and is_item and (key := _ITEM_KEYS.get(field.rpartition(".")[2])):
+def _check_types(value: Any, path: str, *, is_item: bool = False) -> None:
+    """Raise ValueError for a bad type, and remove empty sections. `path` is dotted, such as spec.volumes."""
+    if path in _MAPPINGS and not isinstance(value, dict):
+        raise ValueError(f"{path} must be a mapping")
+    if path in _LISTS and not isinstance(value, dict if is_item else list):
+        raise ValueError(f"{path} must be a list of mappings")
+    if path in _SCALAR_LISTS and not isinstance(value, str | int if is_item else list | None):
+        raise ValueError(f"{path} must be a list of names or numbers")
+    if path in _LISTS and is_item and (key := ITEM_KEYS.get(path.rpartition(".")[2])):
         for required in (key, "name"):
             if not isinstance(value.get(required), str):
-                raise ValueError(f"each item of {field} needs a {required}")
-        yield f"{field}.{value[key]}"
+                raise ValueError(f"each item of {path} needs a {required}")
     if isinstance(value, dict):
-        for name, item in value.items():
-            if not isinstance(name, str):
-                raise ValueError(f"put the key {name} of {field} in quotes")
-            yield from _fields(item, f"{field}.{name}" if field else name, depth + 1)
+        for name, item in list(value.items()):
+            inner = f"{path}.{name}" if path else name
+            if item is not None or inner == "spec":
+                _check_types(item, inner)
+            elif (
+                inner in (*_MAPPINGS, *_LISTS) and name != "capabilities"
+            ):  # null restores those of Kubernetes
+                del value[name]
     elif isinstance(value, list):
         for item in value:
-            yield from _fields(item, field, depth + 1, is_item=True)
+            _check_types(item, path, is_item=True)
     elif not isinstance(value, str | int | float | None):
-        raise ValueError(f"{field} must be text, a number or a boolean")
+        raise ValueError(f"{path} must be text, a number or a boolean")
 
 
-def merged(base: Any, patch: Any, name: str = "") -> Any:
-    """Return `base` with a template applied: mappings merge, null removes a field, and lists grow."""
-    if isinstance(base, dict) and isinstance(patch, dict):
-        fields = base | {key: merged(base.get(key), value, key) for key, value in patch.items()}
-        return {key: value for key, value in fields.items() if value is not None}
-    if isinstance(base, list) and isinstance(patch, list):
-        if name == "containers":
-            return [merged(base[0], patch[0])]
-        items = [*base, *copy.deepcopy([item for item in patch if item not in base])]
-        return (
-            list({item[_ITEM_KEYS[name]]: item for item in items}.values()) if name in _ITEM_KEYS else items
+def _without_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value
+
+
+def _main_container(template: PodTemplate) -> dict[str, Any]:
+    """Return the container in which Keepstep runs."""
+    default = mapping_at(template, "metadata", "annotations").get("kubectl.kubernetes.io/default-container")
+
+    def preference(container: dict[str, Any]) -> list[bool]:
+        name = container.get("name", NODE)
+        return [name in (NODE, CONTROLLER), name in (default, "pytorch"), bool(_gpus(container))]
+
+    containers: list[dict[str, Any]] = template["spec"]["containers"]
+    return max(containers, key=preference)
+
+
+def _gpus(container: dict[str, Any]) -> Any:
+    amounts = mapping_at(container, "resources", "requests") | mapping_at(container, "resources", "limits")
+    return None if amounts.get(GPU) == "0" else amounts.get(GPU)
+
+
+def _adapt(template: PodTemplate, container: dict[str, Any], warn: Callable[[str], None]) -> None:
+    """Change what would keep Keepstep from running in `container`. Raises ValueError if that is impossible."""
+    spec = template["spec"]
+    name = container.setdefault("name", NODE)
+    if not container.get("image"):
+        container.pop("image", None)  # an empty value must not remove --image
+    if sidecars := [other for other in spec["containers"] if other is not container]:
+        if not all(sidecar.get("image") for sidecar in sidecars):
+            raise ValueError(
+                f"each sidecar needs an image. Put a template for the {CONTROLLER} after a line ---"
+            )
+        # An ordinary container would keep the pod running after the agent has exited.
+        spec.setdefault("initContainers", []).extend(
+            other | {"restartPolicy": "Always"} for other in sidecars
         )
-    return copy.deepcopy(patch)
+        spec["containers"] = [container]
+        warn(f"the ranks run in the container {name}, and the others become sidecars")
+    spec.pop("restartPolicy", None)  # the Job replaces a failed pod
+    # Probes test the program that no longer runs, such as the sshd of an MPIJob.
+    of_program = ("command", "args", *_PROBES) if container.keys() & {"command", "args", "image"} else ()
+    if replaced := [key for key in of_program if container.pop(key, None)]:
+        warn(f"SCRIPT runs in the container {name}, so these fields are ignored: {', '.join(replaced)}")
+    for kind in ("labels", "annotations"):
+        entries = template["metadata"].get(kind, {})
+        for key in list(entries):
+            if key in _JOB_LABELS or key.startswith(_JOB_PREFIX):
+                del entries[key]
+            elif kind == "labels" and key in OWN_LABELS:
+                warn(f"the label {key} is ignored, because Keepstep sets it")
+                del entries[key]
+    _check_variables(container)
+    if any(mount["mountPath"] == STATE_DIRECTORY for mount in container.get("volumeMounts", ())):
+        raise ValueError(f"Keepstep mounts a volume at {STATE_DIRECTORY}: choose another mountPath")
+    if any(volume["name"] == STATE_VOLUME for volume in spec.get("volumes", ())):
+        _rename_volume(spec, STATE_VOLUME, f"template-{STATE_VOLUME}")
 
 
-def shared_with_controller(template: PodTemplate) -> PodTemplate:
-    """Return the part of the nodes' template that the controller needs to start, and to run a launcher script."""
-    spec = template.get("spec", {})
-    [container] = spec.get("containers", [{}])
-    # The controller's machine may lack the nodes' directories and local disks.
-    volumes = [volume for volume in spec.get("volumes", ()) if not volume.keys() & {"hostPath", "ephemeral"}]
-    names = {volume["name"] for volume in volumes}
-    mounts = [mount for mount in container.get("volumeMounts", ()) if mount["name"] in names]
-    return {
-        "spec": {
-            **_only(spec, "tolerations", "imagePullSecrets", "priorityClassName"),
-            "securityContext": _only(spec.get("securityContext", {}), "runAsGroup", "supplementalGroups"),
-            "volumes": volumes,
-            "containers": [
-                {
-                    **_only(container, "env", "envFrom", "workingDir", "imagePullPolicy"),
-                    "volumeMounts": mounts,
-                }
-            ],
-        }
+def _check_variables(container: dict[str, Any]) -> None:
+    """Raise ValueError if the container gives one of Keepstep's variables another meaning."""
+    for variable in container.get("env", ()):
+        name = variable["name"]
+        reference = mapping_at(variable, "valueFrom", "fieldRef")
+        if name in POD_FIELDS and reference.get("fieldPath") == POD_FIELDS[name]:
+            reference.pop("apiVersion", None)  # it now equals Keepstep's own entry
+        elif name in OWN_VARIABLES:
+            raise ValueError(f"a pod template cannot set spec.containers.env.{name}: Keepstep sets it")
+
+
+def _rename_volume(spec: dict[str, Any], old: str, new: str) -> None:
+    containers = [*spec["containers"], *spec.get("initContainers", ())]
+    mounts = [mount for container in containers for mount in container.get("volumeMounts", ())]
+    for item in (*spec["volumes"], *mounts):
+        if item["name"] == old:
+            item["name"] = new
+
+
+def _take_options(template: PodTemplate, source: FileObject, nodes: int) -> dict[str, str]:
+    """Remove the fields that options set from the nodes' template, and return them as the options' text."""
+    spec = template["spec"]
+    [container] = spec["containers"]
+    pod_user = mapping_at(spec, "securityContext").get("runAsUser")  # it stays, for the other containers
+    options = {
+        "image": container.pop("image", None),
+        "gpus_per_node": _gpus(container),
+        "service_account": spec.pop("serviceAccountName", spec.pop("serviceAccount", None)),
+        "run_as_user": mapping_at(container, "securityContext").pop("runAsUser", pod_user),
+        # A period of 0 leaves no time to migrate.
+        "grace_period": spec.pop("terminationGracePeriodSeconds", None) or None,
     }
-
-
-def _only(fields: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: fields[name] for name in names if name in fields}
+    for kind in ("requests", "limits"):
+        mapping_at(container, "resources", kind).pop(GPU, None)
+    if options["image"]:
+        options["namespace"] = source.metadata.get("namespace")
+    if source.is_job:
+        options["nodes"] = nodes or None
+        if str(source.ranks_per_node).isdigit():
+            options["nproc_per_node"] = source.ranks_per_node
+        labels = template["metadata"].setdefault("labels", {})
+        of_job = mapping_at(source.metadata, "labels")
+        labels.update({key: value for key, value in of_job.items() if key.startswith(KUEUE_PREFIX)})
+        options["queue"] = labels.pop(QUEUE_LABEL, None)
+    return {key: str(value) for key, value in options.items() if value not in (None, "")}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.exit_codes import EXIT_JOB_FAILED
-from keepstep.platforms.kubernetes.manifests import COMPONENT_LABEL, SETUP, Manifest
+from keepstep.platforms.kubernetes.manifests import AGENT_COMMAND, COMPONENT_LABEL, SETUP, Manifest
 from keepstep.platforms.kubernetes.options import CONTROLLER, NODE
 
 _CREATING = ("ContainerCreating", "PodInitializing")
@@ -99,7 +99,11 @@ def _container_problem(pod: Manifest) -> dict[str, Any]:
 def _container_state(pod: Manifest, kind: str) -> dict[str, Any]:
     """Return the state of Keepstep's container if it is of this kind. Webhooks may have added others."""
     statuses = pod.get("status", {}).get("containerStatuses", ())
-    own: Manifest = next((one for one in statuses if one["name"] in (CONTROLLER, SETUP, NODE)), {})
+    names = [CONTROLLER, SETUP, NODE]
+    for container in pod["spec"].get("containers", ()):
+        if container.get("command") == AGENT_COMMAND:  # a template may have named it
+            names = [container["name"]]
+    own: Manifest = next((status for status in statuses if status["name"] in names), {})
     return dict(own.get("state", {}).get(kind, {}))
 
 

@@ -290,6 +290,49 @@ def test_job_on_a_tainted_rdma_pool_leaves_its_volumes_files_alone(cluster: Clus
     assert node["metadata"]["annotations"]["k8s.v1.cni.cncf.io/networks"] == "a,b"
 
 
+def test_plain_job_whose_init_container_fetches_the_launcher_runs(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    level = "pod-security.kubernetes.io/enforce=privileged"
+    cluster.kubectl("label", "--overwrite", "namespace", cluster.namespace, level)
+    cluster.kubectl("create", "serviceaccount", "reader")
+    grant(cluster, "alice")
+    script(cluster, "import os\nprint('seen', os.getuid(), os.environ['LIMIT'])")
+    (cluster.shared / "run.sh").write_text("python -m torch.distributed.run /code/script.py")
+    (cluster.shared / "job.yaml").write_text(f"""
+        apiVersion: batch/v1
+        kind: Job
+        metadata: {{name: plain}}
+        spec:
+          template:
+            spec:
+              restartPolicy: OnFailure
+              serviceAccountName: reader
+              volumes: [{{name: code, emptyDir: {{}}}}]
+              initContainers:
+              - name: fetch
+                image: {IMAGE}
+                command: [cp, {SHARED}/run.sh, {SHARED}/script.py, /code]
+                volumeMounts: &mounts [{{name: code, mountPath: /code}}]
+              containers:
+              - name: main
+                image: {IMAGE}
+                command: [sh, /code/run.sh]
+                securityContext: {{privileged: true}}
+                env: [{{name: LIMIT, value: 12:30:00}}]
+                volumeMounts: *mounts
+    """)
+    cluster.kubectl("create", "--dry-run=server", "-f", "job.yaml")
+    done = cluster.keepstep(
+        "submit", "kubernetes", "--name=train", "--pod-template=job.yaml", "/code/run.sh", user="alice"
+    )
+    assert done.returncode == 0, done.stderr
+    assert result(cluster, "train") == "Complete", cluster.describe()
+    assert "seen 0 12:30:00" in output(cluster, "node")
+    cluster.kubectl(
+        "auth", "can-i", "patch", "jobs/train-nodes", f"--as=system:serviceaccount:{cluster.namespace}:reader"
+    )
+
+
 def test_queued_job_leaves_its_size_and_suspension_to_the_queue(cluster: Cluster) -> None:
     [machine] = cluster.add_nodes(1)
     path = script(cluster, f"import os, time\nwhile not os.path.exists('{SHARED}/exit'): time.sleep(0.1)")

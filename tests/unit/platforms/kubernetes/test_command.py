@@ -98,7 +98,8 @@ def test_generated_name_fits_a_host_name(capsys: pytest.CaptureFixture[str]) -> 
         (("--checkpoint-dir", "/dev/shm/ckpt"), "on no persistent volume"),
         (("--env", "KEEPSTEP_CHECKPOINT_DIR=/ckpt"), "on no persistent volume"),
         (("--volume", "a:/data", "--checkpoint-dir", "/data/../data2"), "on no persistent volume"),
-        (("--volume", "a:/data", "--checkpoint-dir", "ckpt"), "must be an absolute path"),
+        (("--checkpoint-dir", "ckpt"), "on no persistent volume"),
+        (("--volume", "a:/data:ro", "--checkpoint-dir", "ckpt"), "read-only volume at /data"),
         (
             ("--volume", "a:/a", "--volume", "b:/a/b:ro", "--checkpoint-dir", "/a/b/c"),
             "read-only volume at /a/b",
@@ -142,6 +143,15 @@ def test_only_root_gets_the_capability_to_lock_memory(capsys: pytest.CaptureFixt
         node = pod(printed(capsys, "--resource=rdma/hca=1", "--run-as-user", user, "t.py")["nodes"])
         assert node["containers"][0]["securityContext"]["capabilities"].get("add") == added
         assert node["securityContext"]["runAsNonRoot"] == (added is None)
+
+
+def test_writable_claim_gets_advice_that_makes_it_writable(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    assert run([*SUBMIT, "--dry-run", "--volume=a:/a", "t.py"]) == 0
+    (tmp_path / "pod.yaml").write_text(capsys.readouterr().err.partition("--pod-template with ")[2])
+    found = printed(capsys, "--volume=a:/a", f"--pod-template={tmp_path}/pod.yaml", "t.py")
+    assert [pod(found[name])["securityContext"]["fsGroup"] for name in ("controller", "nodes")] == [1000] * 2
 
 
 def test_only_the_nodes_job_is_queued(capsys: pytest.CaptureFixture[str]) -> None:
@@ -197,11 +207,12 @@ def test_templates_are_merged_into_their_pods(capsys: pytest.CaptureFixture[str]
         ("tolerations: []", "not 'tolerations'"),
         ("spec:", "spec must be a mapping"),
         ("spec: {volumes: [data]}", "must be a list of mappings"),
-        ("spec: {containers: [{name: main}]}", "named node or controller"),
-        ("spec: {containers: [{command: [sh]}]}", "cannot set spec.containers.command"),
+        ("spec: {containers: [{name: node}, {name: controller}]}", "each sidecar needs an image"),
+        ("spec: {hostIPC: !!bool maybe}", "is not a valid bool"),
+        ("kind: Service", "found no pod in Service"),
         ("spec: {containers: [{env: [{name: POD_IP}]}]}", "cannot set spec.containers.env.POD_IP"),
         ("spec: {containers: [{volumeMounts: [{name: a}]}]}", "needs a mountPath"),
-        ("spec: {containers: [{resources: {limits: {nvidia.com/gpu: 8}}}]}", "use --gpus-per-node"),
+        ("{kind: Job, spec: {parallelism: $N, template: {}}}", "must be whole numbers"),
     ],
 )
 def test_bad_template_is_one_error(

@@ -22,6 +22,13 @@ def unscheduled(**status: Any) -> dict[str, Any]:
     return {**pod("node"), "spec": {}, "status": {"phase": "Pending", "conditions": conditions, **status}}
 
 
+def test_failure_of_a_container_that_a_template_named_is_seen() -> None:
+    node = pod("node", "Pending", waiting={"reason": "InvalidImageName"})
+    node["spec"]["containers"] = [{"name": "pytorch", "command": ["keepstep", "agent"]}]
+    node["status"]["containerStatuses"][0]["name"] = "pytorch"
+    assert judge_startup([pod("controller"), node], 1).permanent
+
+
 def test_unschedulable_pod_is_an_obstacle_only_if_ranks_need_it() -> None:
     pods = [pod("controller"), pod("node"), unscheduled()]
     reason = "cannot be scheduled: 0/2 nodes are available: 2 Insufficient nvidia.com/gpu"
