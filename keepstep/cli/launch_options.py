@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from keepstep.cli.declaration import CliCommand
+from keepstep.cli.output import warn
 from keepstep.config.settings import (
     ALL_COMMANDS,
     ARGUMENTS_ONLY,
@@ -130,6 +131,9 @@ class ScriptCommand(CliCommand):
         before_script = args[: len(args) - len(passed) - 1]
         if passed[:1] == ["--"] and before_script[-1:] != ["--"] and not ctx.allow_interspersed_args:
             ctx.params["args"] = passed[1:]
+            warn(
+                "the -- after the script is dropped, as by torchrun: to keep it, put another -- before the script"
+            )
         return rest
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
+from keepstep.errors import KeepstepError
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
 from tests.transparent.harness import JobDescription, Kill, check
 from tests.unit.transparent.loaders.restoring import assert_exact, capture, patched
@@ -114,7 +115,16 @@ def test_rank_that_has_not_loaded_the_state_warns(make, capsys):
         next(iter(leader))
         assert "on every rank" not in capsys.readouterr().err
         next(iter(other))
-        assert "on every rank" in capsys.readouterr().err
+        warning = capsys.readouterr().err
+        assert "on every rank" in warning and "--no-transparent" in warning
+
+
+def test_worker_of_another_loader_names_the_flag_for_the_unpatched_library(make, monkeypatch):
+    with patched():
+        dataset = make()
+    monkeypatch.setattr("keepstep.transparent.loaders.mosaic.get_worker_info", object)
+    with pytest.raises(KeepstepError, match="--no-transparent"):
+        next(iter(dataset))
 
 
 def test_spawned_worker_continues(make):

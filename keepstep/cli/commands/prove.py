@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -55,7 +56,7 @@ def prove(
     ranks: Annotated[int, Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
     kill: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
     stop: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
-    compare_steps: Annotated[int | None, Option(min=1, metavar="N", help="Stop each run after N steps, if the script has more. [default: 10 steps after the last fault]")] = None,
+    compare_steps: Annotated[int | None, Option(min=0, metavar="N", help="Stop each run after N steps, if the script has more; 0 compares the whole run. [default: 10 steps after the last fault]")] = None,
     spares: Annotated[int, Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
     limit: Annotated[float | None, Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]")] = None,
@@ -88,10 +89,12 @@ def prove(
     check_script(script, "module" if module else "script")
     faults = read_faults(kill or (), stop or (), ranks)
     last_fault = max(fault.step for fault in faults)
-    if compare_steps is not None and compare_steps <= last_fault:
+    if compare_steps and compare_steps <= last_fault:
         raise UsageError(
             f"--compare-steps {compare_steps} would stop before the fault in step {last_fault}: steps count from 0"
         )
+    if compare_steps is None:
+        compare_steps = last_fault + 1 + STEPS_AFTER_FAULT
     request = ProofRequest(
         script=script,
         module=module,
@@ -99,7 +102,7 @@ def prove(
         ranks=ranks,
         spares=spares,
         faults=faults,
-        max_steps=compare_steps or last_fault + 1 + STEPS_AFTER_FAULT,
+        max_steps=compare_steps or math.inf,
         ignored=frozenset(ignore or ()),
         limit_s=limit,
     )

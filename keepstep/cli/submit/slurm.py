@@ -17,6 +17,7 @@ import click
 from keepstep.cli.declaration import CommandExit, Option
 from keepstep.cli.output import echo, echo_document, warn
 from keepstep.cli.submit.options import Script, ScriptArgs, resolve_submission
+from keepstep.config.explicit import explicit_settings
 from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
 
@@ -68,6 +69,7 @@ def slurm(
     container = parse_container(
         container_image, container_runtime, container_mounts or (), container_option or ()
     )
+    has_gpus = "gpus_per_node" in ctx.obj
     gpu_type, ctx.obj["gpus_per_node"] = _gpus(ctx.obj.get("gpus_per_node", "0"), batch.gres_gpus)
     batch = replace(batch, gpu_type=gpu_type, setup=tuple(setup or ()), container=container)
     submission = _resolve(ctx, script, args, batch)
@@ -75,6 +77,18 @@ def slurm(
         from keepstep.launcher.slurm.supervisor import supervise
 
         raise CommandExit(supervise(submission, batch))
+    if batch.container_options:
+        warn(
+            f"warning: --sbatch=--{batch.container_options[0]} applies to the batch script, whose container needs "
+            f"Slurm's commands and {sys.executable}. If it lacks them, use --container-image, --container-mounts "
+            "and --container-option"
+        )
+    has_ranks = "nproc_per_node" in explicit_settings(ctx.obj, os.environ, Path.cwd())
+    if batch.gres_gpus > 1 and not (gres or has_gpus or has_ranks):
+        warn(
+            f"warning: each node runs {batch.gres_gpus} ranks, one for each GPU of --sbatch=--gres. For one rank, "
+            "as in Keepstep 0.2.0, add --nproc-per-node 1"
+        )
     _submit(submission, batch)
 
 

@@ -74,7 +74,10 @@ def options_in_step(
         tasks = (step.tasks_per_node or 1) if has_token else step.tasks
         parents = [Path(tempfile.gettempdir())] if has_token else folders
         if sweep.is_sweep(step, command, tasks, parents, notify):
-            notify("the tasks of this Slurm step have different arguments, so each is a separate job")
+            notify(
+                "warning: the tasks of this Slurm step have different arguments, so each is a separate job, as with "
+                f"--standalone. For one job with the first task's arguments, {_how_to_join(step, has_token)}"
+            )
             yield resolver(given, environ=environ)
             return
     inferred = layout(step, explicit, settings)
@@ -115,6 +118,14 @@ def options_in_step(
         options = finish(invitation.endpoint, environ)
         token_flag = f"--token-file={RunDirectory(options.run_dir).token_file.absolute()}"
         yield replace(options, inferred_flags=(*options.inferred_flags, token_flag))
+
+
+def _how_to_join(step: SlurmStep, has_token: bool) -> str:
+    """Return the advice that makes one job of tasks with different arguments."""
+    if len(step.nodes) == 1:  # --nnodes 1 means a job for each task
+        return f"give srun --ntasks=1 and add --nproc-per-node {step.tasks}"
+    # Only nodes with equal arguments find each other's generated token.
+    return f"add --nnodes {len(step.nodes)}" + ("" if has_token else f" and export {TOKEN_VARIABLE}")
 
 
 @contextlib.contextmanager

@@ -70,6 +70,11 @@ class BatchOptions:
         requests = map(_GPU_GRES.fullmatch, (self.value_of("gres") or "").split(","))
         return sum(int(request[1] or 1) for request in requests if request)
 
+    @property
+    def container_options(self) -> list[str]:
+        """The names of the further options with which sbatch runs the batch script itself in a container."""
+        return [name for name in map(_name, self.sbatch) if name.removeprefix("no-").startswith("container")]
+
     def gpus_option(self, count: int) -> str:
         return f"--gpus-per-node={self.gpu_type}:{count}" if self.gpu_type else f"--gpus-per-node={count}"
 
@@ -180,11 +185,6 @@ def _check_option(option: str) -> None:
             f"--sbatch takes one long option on one line, such as --sbatch=--mem=64G, not {quoted(option)}"
         )
     name = _name(option)
-    if name.removeprefix("no-").startswith("container"):
-        raise UsageError(
-            f"--sbatch cannot set --{name}, because the batch script needs the host's Slurm commands: use "
-            "--container-image, --container-mounts and --container-option"
-        )
     for reserved in sorted(_RESERVED, key=len):
         if reserved.startswith(name):  # sbatch accepts abbreviations
             raise UsageError(f"--sbatch cannot set --{reserved}: {_RESERVED[reserved]}")

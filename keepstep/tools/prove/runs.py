@@ -292,7 +292,9 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
         cost,
         *reasons,
         *(
-            ["The script has more steps: use --compare-steps N to compare further."]
+            [
+                "The script has more steps: use --compare-steps N to compare further, or --compare-steps 0 for the whole run."
+            ]
             if proof.stopped_early
             else []
         ),

@@ -45,9 +45,10 @@ _REQUIREMENTS = (
     f"Use mosaicml-streaming {VERSION} without cache_limit, create the dataset after init_process_group with the "
     "same arguments on all ranks, and do not override how it samples or prepares shards."
 )
+_UNPATCHED = "For the library's own behaviour, without protection, pass --no-transparent."
 _NOT_LOADED = (
     "keepstep: warning: a StreamingDataset of these files has loaded a state on this node, but this one has not, and "
-    "does not resume from it. Call load_state_dict() on every rank."
+    f"does not resume from it. Call load_state_dict() on every rank. {_UNPATCHED}"
 )
 
 _originals: dict[str, Any] = {}
@@ -238,7 +239,7 @@ class EpochReader:
         if get_worker_info() is not None and not streams.in_worker:
             raise KeepstepError(
                 "the epochs of a StreamingDataset cannot be counted in this loader's workers. "
-                "Use PyTorch's DataLoader or a subclass, with a standard multiprocessing context."
+                f"Use PyTorch's DataLoader or a subclass, with a standard multiprocessing context. {_UNPATCHED}"
             )
         dataset = self.dataset
         dataset._unique_worker_world = dataset._unique_rank_world.detect_workers()

@@ -125,4 +125,13 @@ def test_tasks_with_different_arguments_are_separate_jobs(lab: Slurm, tmp_path: 
     script = ("--no-python", "sh", "-c", 'echo "$0 on $WORLD_SIZE" >> ranks')
     code, output = submit(lab, tmp_path, "srun", f"--nodes={nodes}", "--ntasks=2", *task, *script)
     assert code == 0 and ranks(tmp_path) == ["seed0 on 1", "seed1 on 1"], output
+    assert ("--nproc-per-node 2" if nodes == 1 else "--nnodes 2 and export KEEPSTEP_JOB_TOKEN") in output
     assert not list((tmp_path / "keepstep-runs").glob(".*"))
+
+
+def test_nnodes_and_a_token_join_tasks_with_different_arguments(lab: Slurm, tmp_path: Path) -> None:
+    token = ("env", "KEEPSTEP_JOB_TOKEN=a-token-of-this-test-only")
+    task = ("sh", "-c", 'exec "$@" "seed$SLURM_PROCID"', "task", *RUN, "--nnodes", "2")
+    script = ("--no-python", "sh", "-c", 'echo "$0 on $WORLD_SIZE" >> ranks')
+    code, output = submit(lab, tmp_path, *token, "srun", "--nodes=2", *task, *script)
+    assert code == 0 and ranks(tmp_path) == ["seed0 on 2"] * 2, output

@@ -124,6 +124,7 @@ def test_endless_script_is_stopped_after_the_last_fault(
     )
     assert [incident["resolution"] for incident in result["incidents"]] == ["rebuilt"]
     assert not (tmp_path / "saved").exists()
+    assert "--compare-steps 0 for the whole run" in output
 
 
 @pytest.mark.integration

@@ -42,6 +42,15 @@ def test_script_asks_for_whole_nodes_and_survives_their_failure(capsys: pytest.C
     assert "--signal=B:USR1@300" in found
 
 
+def test_container_for_the_batch_script_is_passed_on_with_a_warning(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run(["submit", "slurm", "--dry-run", "--sbatch=--container-image=a", "train.py"]) == 0
+    output = capsys.readouterr()
+    assert "#SBATCH --container-image=a" in output.out
+    assert "use --container-image" in output.err
+
+
 def test_own_memory_and_cpu_requests_replace_the_defaults(capsys: pytest.CaptureFixture[str]) -> None:
     assert {"--exclusive", "--mem=0"} & {*directives(capsys, "--sbatch=--mem-per-cpu=1G")} == {"--exclusive"}
     assert not {"--exclusive", "--mem=0"} & {*directives(capsys, "--sbatch=--cpus-per-task=8")}
@@ -75,7 +84,6 @@ def test_time_limit_takes_slurms_formats_and_units(
         (["--no-requeue", "--checkpoint-every", "5min"], "--checkpoint-dir is missing"),
         (["--virtual-local-rank"], "use srun keepstep run"),
         (["--gres=gpu:4", "--gpus-per-node=8"], "give only one"),
-        (["--sbatch=--container-image=a"], "use --container-image"),
         (["--container-mounts=/data"], "--container-image is missing"),
         (["--container-image=missing.sif"], "does not exist"),
         (["--container-image=a", "--container-runtime=docker"], "pyxis or apptainer"),
