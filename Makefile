@@ -11,15 +11,18 @@ SOAK_KILLS ?= 50
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
 CUDA_VENV ?= build/venv-cuda
-CUDA_TORCH := 2.14.1
-CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
+LEGACY_CUDA_VENV ?= build/venv-cuda-legacy
+# What depends on PyTorch's earlier NCCL backend.
+LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_stub_nccl.py::test_blocking_and_errors \
+	test_failures.py::test_cuda_error_replaces_the_worker_but_nccl_error_does_not \
+	test_failures.py::test_aborted_collectives_never_deliver_invalid_data \
+	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14
 CONDA_TORCH_3.11 := 2.13.0
-CONDA_TORCH_3.12 := 2.13.0
+CONDA_TORCH_3.12 := 2.8.0
 CONDA_TORCH_3.13 := 2.14.1
-# Older than the supported releases, but the only build for 3.14 that CI can get. The lane uses nothing that it lacks.
 CONDA_TORCH_3.14 := 2.10.0
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 STACKS := build/stacks/site-packages
@@ -53,7 +56,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda pythons kubernetes demo demo-network test test-quick test-all test-first $(addprefix test-,$(FIRST_LANES) \
+.PHONY: help venv venv-cuda venv-cuda-legacy test-cuda-newest test-cuda-legacy pythons kubernetes demo demo-network test test-quick test-all test-first $(addprefix test-,$(FIRST_LANES) \
 	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench record-release clean
 
 help:
@@ -177,12 +180,24 @@ test-wheel: venv
 	  tests/wheel/check_installation.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
 
 venv-cuda:
-	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS) transformers accelerate megatron-core==0.16.1
+	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
 
-# The first command builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
-test-cuda: venv-cuda
-	$(CUDA_VENV)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp"
-	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5 --junitxml=$(JUNIT)/cuda.xml
+venv-cuda-legacy:
+	$(PYTHON) tests/torch_versions/make_venv.py $(LEGACY_CUDA_VENV) --requirements tests/cuda/requirements-legacy.txt
+
+# Arguments: the name of the JUnit file, the environment, the tests. The first command builds the stub and compiles
+# PyTorch's modules, which would count against a test's timeout.
+RUN_CUDA = $(2)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp" && \
+	  $(2)/bin/python -m pytest $(3) --durations=5 --junitxml=$(JUNIT)/$(1).xml
+
+test-cuda: test-cuda-newest test-cuda-legacy
+
+# Megatron-Core cannot be imported with the newest PyTorch.
+test-cuda-newest: venv-cuda
+	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py)
+
+test-cuda-legacy: venv-cuda-legacy
+	$(call RUN_CUDA,cuda-legacy,$(LEGACY_CUDA_VENV),$(addprefix tests/cuda/,$(LEGACY_CUDA_TESTS)))
 
 pythons: $(PYTHONS:%=python-%)
 
@@ -191,8 +206,10 @@ python-%:
 
 test-pythons: $(PYTHONS:%=test-python-%)
 
+# Python 3.12 has the oldest supported PyTorch.
 test-python-%: python-%
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
+	  $(if $(filter 3.12,$*),tests/torch_versions/check_both_modes.py) \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
 	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py tests/unit/transparent/changes \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
@@ -202,7 +219,7 @@ test-torch:
 	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))
 	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
-	  tests/torch_versions/check_recovery.py tests/unit/checkpoint \
+	  tests/torch_versions/check_both_modes.py tests/torch_versions/check_recovery.py tests/unit/checkpoint \
 	  tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/test_torch_compat.py
 
 check: venv

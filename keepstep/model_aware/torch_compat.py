@@ -23,6 +23,7 @@ from keepstep.worker.process.torch_internals import (
     INTERNALS,
     LOADERS,
     OPTIONAL_FEATURES,
+    RERANK,
     RESET,
     SHARDS,
     SUPPORTED,
@@ -43,7 +44,7 @@ def run_smoke_tests() -> list[Missing]:
         ),  # forks, so it runs before any thread
         "a ProcessGroup implemented in Python": (GROUPS, _use_group),
         "DistributedDataParallel on a Python ProcessGroup": (RESET, _use_ddp),
-        "a DeviceMesh and its coordinates": (SHARDS, _use_mesh),
+        "a DeviceMesh and its coordinates": (RERANK, _use_mesh),
         "fully_shard and its state": (FSDP_RESET, _use_fsdp),
         "ZeroRedundancyOptimizer's partitions": (SHARDS, _use_zero),
         "GradScaler's per-optimizer state": (COMMIT_BARRIER, _use_scaler),

@@ -10,6 +10,7 @@ import json
 import tempfile
 from pathlib import Path
 
+from keepstep.core.job.protection.required_protection import PROTECTION_REQUIRED
 from keepstep.tools.local_job import JobFailed, LaunchedJob, stoppable
 
 WORKLOAD = "keepstep.transparent.self_test_workload"
@@ -48,7 +49,8 @@ def why_recovery_fails() -> str | None:
             return f"a test job did not finish within {TIMEOUT_S:.0f} s"
         if exit_code != 0:
             errors = (line for line in job.console_lines() if line.startswith(_ERROR_PREFIX))
-            return next(errors, job.last_output(1)).removeprefix(_ERROR_PREFIX)
+            error = next(errors, job.last_output(1)).removeprefix(_ERROR_PREFIX)
+            return error.rpartition(PROTECTION_REQUIRED)[2]  # the user has not passed that flag
         if [incident["steps_lost"] for incident in job.incidents()] != [0]:
             return "a test job did not recover from a kill in one incident without a lost step"
     return None

@@ -132,7 +132,7 @@ def abort_passes_garbage_to_a_peer() -> None:
     rank, store = connect(), dist.FileStore(os.environ["TEST_STORE"] + "-order")
     if rank == 1:
         store.wait(["aborted"])
-    dist.all_gather_single(output := cuda(0, 0, dtype=torch.uint8), cuda(5, dtype=torch.uint8))
+    dist.all_gather_into_tensor(output := cuda(0, 0, dtype=torch.uint8), cuda(5, dtype=torch.uint8))
     if rank == 0:
         dist.group.WORLD.abort()
         torch.cuda.synchronize()
@@ -142,7 +142,13 @@ def abort_passes_garbage_to_a_peer() -> None:
 
 
 def abort_can_block_behind_another_communicator() -> None:
-    rank, second = connect(), dist.new_group()
+    rank = connect()
+    options = dist.ProcessGroupNCCL.Options()
+    if IS_REWRITTEN:
+        options.lazy_init = (
+            True  # as in Keepstep: a split group would share its parent's lock around NCCL calls
+        )
+    second = dist.new_group(pg_options=options)
     dist.barrier(second)
     if rank == 1:
         os._exit(0)

@@ -1,5 +1,6 @@
-"""Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION [PACKAGE ...]`.
+"""Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION`.
 
+With `--requirements FILE` in place of the version, that file names PyTorch and further packages.
 With `--conda PYTHON`, that Python version and PyTorch's CPU build come from conda-forge, through micromamba.
 Everything else is pinned by constraints.txt. Keepstep itself is not installed, so several checkouts can share one
 environment through PYTHONPATH.
@@ -24,20 +25,25 @@ UNPINNED = re.compile(r"(torch|setuptools)[=<>]")  # some PyTorch releases cap s
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
-    parser.add_argument("version")
-    parser.add_argument("packages", nargs="*")
+    torch = parser.add_mutually_exclusive_group(required=True)
+    torch.add_argument("version", nargs="?")
+    torch.add_argument("--requirements", type=Path, metavar="FILE")
     parser.add_argument("--conda", metavar="PYTHON")
     args = parser.parse_args()
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = [line for line in project["dependencies"] if not UNPINNED.match(line)]
-    requirements += [*TEST_TOOLS, *args.packages]
+    requirements += TEST_TOOLS
     pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not UNPINNED.match(line)]
     from_conda = [f"python={args.conda}", f"pytorch={args.version}=cpu*", "pip"] if args.conda else []
     if from_conda:
         pins = [
             line for line in pins if not line.startswith("numpy=")
         ]  # conda-forge's PyTorch brings its own
+    elif args.requirements:
+        requirements += [
+            line for line in args.requirements.read_text().splitlines() if not line.startswith("#")
+        ]
     else:
         requirements.append(f"torch=={args.version}")
 
@@ -54,7 +60,7 @@ def main() -> int:
         venv.create(args.directory, with_pip=True, symlinks=True)
     constraints = args.directory / "constraints.txt"
     constraints.write_text("\n".join(pins))
-    print(f"Installing torch {args.version} into {args.directory}", flush=True)
+    print(f"Installing PyTorch into {args.directory}", flush=True)
     pip = [args.directory / "bin" / "python", "-m", "pip", "--disable-pip-version-check"]
     status = subprocess.call([*pip, "install", "-q", "--no-compile", "-c", constraints, *requirements])
     if status == 0:

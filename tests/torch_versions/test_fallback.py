@@ -83,7 +83,7 @@ def test_untested_release_is_protected_after_one_self_test(tmp_path, weights, mo
 def test_script_trains_as_under_torchrun_with_one_notice(tmp_path, weights, mode, alterations, reason):
     console, files = run(tmp_path, mode, alterations)
     [notice] = [line for line in console.splitlines() if "runs unprotected" in line]
-    assert reason in notice and files == weights, console
+    assert reason in notice and "did not finish" not in notice and files == weights, console
     assert not list(tmp_path.glob("cache/keepstep/*")), "a failure must not outlast its job"
 
 

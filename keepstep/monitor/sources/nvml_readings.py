@@ -5,8 +5,8 @@ Readings that a device does not support are skipped. Limits come from the device
 
 from __future__ import annotations
 
-import math
 import ctypes
+import math
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -33,6 +32,13 @@ def nccl_name_among(names: Iterable[str]) -> str | None:
     return min(NCCL_NAMES.intersection(names), default=None)
 
 
+def _default_is_legacy() -> bool:
+    """Ask PyTorch what "nccl" stands for. That depends on TORCH_DIST_USE_NCCL2, and in a pre-release on its date."""
+    backends: Any = dist.Backend
+    backends._ensure_backend_registered("nccl")
+    return "nccl2" not in backends._plugins["NCCL"].creator_fn.__name__
+
+
 class NcclRequest(NamedTuple):
     """The NCCL backend that a script has asked for.
 
@@ -56,8 +62,7 @@ class NcclRequest(NamedTuple):
         """Whether PyTorch would build its rewritten backend."""
         if self.name != "nccl":
             return self.name != "nccl-legacy"
-        opts_out = _HAS_LEGACY and os.environ.get("TORCH_DIST_USE_NCCL2") == "0"
-        return _HAS_NCCL2 and not opts_out
+        return _HAS_NCCL2 and not (_HAS_LEGACY and _default_is_legacy())
 
     def needs_eager_setup(self, size: int) -> bool:
         """Return whether a group of `size` ranks needs its communicator before the script uses it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +12,6 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.worker.groups import c10d_compat, fake_collectives
-from keepstep.worker.process.torch_internals import RELEASE
 
 IN_LOADER_WORKER = (
     "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
@@ -21,14 +21,24 @@ IN_LOADER_WORKER = (
 
 BACKEND_NAME = "keepstep"
 _WITH_SPLIT_SIZES = frozenset({"all_to_all_single", "alltoall_base"})
-_ACCEPTS_STORE = RELEASE >= (2, 14)  # before, that constructor rejects subclasses
 
 
 def register_backend(create: Callable[..., ForwardingGroup], devices: list[str]) -> None:
     """Make PyTorch build the groups of BACKEND_NAME with `create(options, pg_options)`."""
     dist.Backend.register_backend(BACKEND_NAME, create, extended_api=True, devices=devices)
     # PyTorch attaches its flight recorder to the groups of all other backends, which fails without a native backend.
-    getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(BACKEND_NAME)
+    self_recording: set[str] = getattr(c10d, "_FR_SELF_RECORDING_BACKENDS", set())
+    self_recording.add(BACKEND_NAME)
+
+
+@functools.cache
+def _subclasses_may_have_a_store() -> bool:
+    """PyTorch has allowed that since some point in the development of 2.14."""
+    try:
+        type("Probe", (dist.ProcessGroup,), {})(dist.HashStore(), 0, 1)
+    except TypeError:
+        return False
+    return True
 
 
 class ForwardingGroup(dist.ProcessGroup):
@@ -36,7 +46,8 @@ class ForwardingGroup(dist.ProcessGroup):
 
     def __init__(self, name: str, group_rank: int, size: int, store: dist.Store | None = None) -> None:
         """C++ code, such as the rendezvous of symmetric memory, may use the `store`."""
-        super().__init__(*([store] if store is not None and _ACCEPTS_STORE else []), group_rank, size)  # type: ignore[call-arg, arg-type]
+        stores = [store] if store is not None and _subclasses_may_have_a_store() else []
+        super().__init__(*stores, group_rank, size)  # type: ignore[call-arg, arg-type]
         self._own_rank = group_rank
         self._own_name = name
         self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread

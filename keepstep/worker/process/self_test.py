@@ -29,7 +29,7 @@ _LOCK_POLL_S = 0.1
 _MAX_REASON_CHARS = 400
 _RUNNING_VARIABLE = "KEEPSTEP_IN_SELF_TEST"
 # The test must not join the job around it, or take on its settings.
-_JOB_VARIABLE_PREFIXES = ("KEEPSTEP_", "SLURM_", "PET_", "TORCHELASTIC_")
+_JOB_VARIABLE_PREFIXES = ("KEEPSTEP_", "SLURM_", "PET_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE")
 
 
 class SelfTestPart(NamedTuple):
@@ -46,7 +46,9 @@ NCCL_PART = SelfTestPart("nccl", ("keepstep.worker.groups.nccl_check",))
 
 def why_self_test_fails(part: SelfTestPart) -> str | None:
     """Return why an untested PyTorch cannot be protected, or None if it can. Only a job's workers call this."""
-    if torch_internals.is_tested() or _RUNNING_VARIABLE in os.environ:
+    # The stub on which the NCCL path is tested does not work with PyTorch 2.8.
+    is_tested = torch_internals.is_tested() and (part is not NCCL_PART or torch_internals.RELEASE >= (2, 9))
+    if is_tested or _RUNNING_VARIABLE in os.environ:
         return None
     try:
         failure = _result(part)

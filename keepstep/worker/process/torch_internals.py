@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 SUPPORTED = "2.13"  # the recommended release
-SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
+SUPPORTED_RELEASES = ("2.8", "2.9", "2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
 
 
 def release() -> str:
@@ -115,7 +115,7 @@ INTERNALS: dict[str, str] = {
     f"{_DIST}.distributed_c10d._world.pg_group_ranks": RERANK,
     f"{_DIST}.tensor._utils._compute_local_shape_and_global_offset": RERANK,
     f"{_MESH}._compute_coordinate_on_dim": RERANK,
-    f"{_MESH}._get_root_mesh": SHARDS,
+    f"{_MESH}._get_root_mesh": RERANK,
     f"{_MESH}.get_coordinate": SHARDS,
     f"{_DIST}.tensor.DTensor": SHARDS,
     f"{_DIST}.tensor.DTensor._local_tensor": SHARDS,
@@ -145,8 +145,12 @@ if hasattr(torch.distributed, "ProcessGroupNCCL"):
     for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
         INTERNALS[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
     INTERNALS["torch._C._cuda_hasPrimaryContext"] = NCCL
+    if RELEASE >= (2, 15):
+        INTERNALS[f"{_DIST}.Backend._ensure_backend_registered"] = NCCL
+        INTERNALS[f"{_DIST}.Backend._plugins"] = NCCL
+        INTERNALS[f"{_DIST}.ProcessGroupNCCL2._comm_ptr"] = NCCL
 
-# The equivalents in PyTorch 2.11 and 2.12.
+# The equivalents before PyTorch 2.13.
 _PREDECESSORS = {
     f"{_DIST}.ProcessGroup.all_gather_single": f"{_DIST}.ProcessGroup._allgather_base",
     f"{_DIST}.ProcessGroup.reduce_scatter_single": f"{_DIST}.ProcessGroup._reduce_scatter_base",
@@ -251,7 +255,9 @@ def explain(pieces: list[Missing]) -> str:
     fix = (
         f"this version of Keepstep is tested with PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
     )
-    if is_tested():
+    if first.purpose == RERANK and RELEASE < (2, 11):
+        fix = "that needs PyTorch 2.11 or later"
+    elif is_tested():
         fix = f"this PyTorch installation appears to be modified: reinstall torch=={release()}.*"
     return (
         f"PyTorch {torch.__version__}: {first.name} {first.detail} (needed for {first.purpose}){more}; {fix}"

@@ -1,4 +1,4 @@
-"""Discard an interrupted FSDP2 iteration on PyTorch 2.11 and 2.12, which lack `FSDPModule.reset_iter_state`."""
+"""Discard an interrupted FSDP2 iteration before PyTorch 2.13, which added `FSDPModule.reset_iter_state`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def parameter_groups(state: Any) -> list[Any]:
-    """Return the parameter groups of an FSDP state on any PyTorch version. PyTorch 2.11 has at most one."""
+    """Return the parameter groups of an FSDP state on any PyTorch version. Up to 2.11 there is at most one."""
     if hasattr(state, "_fsdp_param_groups"):
         return state._fsdp_param_groups
     return [] if state._fsdp_param_group is None else [state._fsdp_param_group]

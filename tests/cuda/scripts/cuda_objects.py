@@ -18,8 +18,9 @@ torch._C._CUDAGraph.capture_begin = lambda *args, **kwargs: (
     captures.append(None) and None
 )  # the stub has no graphs
 
-dist.init_process_group("nccl")
 device = torch.device("cuda", 5 + int(os.environ["LOCAL_RANK"]))
+# The rewritten backend accepts only the GPU of LOCAL_RANK, unless it is given another.
+dist.init_process_group("nccl", device_id=device if torch.__version__ >= "2.15" else None)
 torch.manual_seed(0)
 model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(8, 8), nn.Dropout()).to(device))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

@@ -47,10 +47,8 @@ def build() -> Path:
     """Return the compiled library. It is cached in the virtual environment, by the content of its sources."""
     torch = importlib.metadata.distribution("torch")
     packages = Path(str(torch.locate_file("")))
-    if not (packages / "nvidia/cu13/include/crt").exists():
-        raise RuntimeError(
-            "The stub needs a CUDA 13 build of torch and the CUDA headers: run `make test-cuda`."
-        )
+    if not any(packages.glob("nvidia/*/include/crt")):
+        raise RuntimeError("The stub needs a CUDA build of torch and the CUDA headers: run `make test-cuda`.")
     sources = sorted(HERE.glob("*.cpp"))
     inputs = b"".join(path.read_bytes() for path in (*sources, *sorted(HERE.glob("*.h")), Path(__file__)))
     folder = Path(sys.prefix, "cuda-stub", f"{torch.version}-{hashlib.sha256(inputs).hexdigest()[:12]}")
@@ -61,9 +59,8 @@ def build() -> Path:
         if not nvml.exists():
             fallbacks = folder / "unsupported.cpp"
             fallbacks.write_text(_fallbacks(packages))
-            includes = [
-                f"-isystem{packages / name}/include" for name in ("nvidia/cu13", "nvidia/nccl", "torch")
-            ]
+            headers = (*sorted(packages.glob("nvidia/*/include")), packages / "torch/include")
+            includes = [f"-isystem{path}" for path in headers]
             subprocess.run(
                 ["g++", *FLAGS, *includes, *sources, fallbacks, "-o", library], check=True, timeout=600
             )

@@ -238,6 +238,9 @@ cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status)
   return cudaSuccess;
 }
 
+#if CUDART_VERSION < 13000  // there the name stands for an older signature, which only a capture uses
+#undef cudaStreamGetCaptureInfo
+#endif
 cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status, unsigned long long*,
                                      cudaGraph_t*, const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
   return cudaStreamIsCapturing(stream, status);

@@ -7,6 +7,8 @@ from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_UNPROTECTED
 
+PROTECTION_REQUIRED = "--require-protection is set, and the job is not protected: "
+
 
 def enforce_protection(state: JobState, now_s: float) -> None:
     """End the job if protection is required and a failure would not be repaired."""
@@ -19,8 +21,7 @@ def enforce_protection(state: JobState, now_s: float) -> None:
     elif launch.protect_by_s is None:
         launch.protect_by_s = now_s + state.config.setup_timeout_s
     if why := _why_unprotected(state, now_s):
-        reason = f"--require-protection is set, and the job is not protected: {why}"
-        state.end(EXIT_UNPROTECTED, reason, now_s, by="usage")
+        state.end(EXIT_UNPROTECTED, PROTECTION_REQUIRED + why, now_s, by="usage")
 
 
 def _why_unprotected(state: JobState, now_s: float) -> str:
