@@ -17,6 +17,9 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_stub_nccl.py::test_b
 	test_failures.py::test_cuda_error_replaces_the_worker_but_nccl_error_does_not \
 	test_failures.py::test_aborted_collectives_never_deliver_invalid_data \
 	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
+# The unit tests of code that differs between PyTorch releases.
+TORCH_UNIT_TESTS := tests/unit/model_aware/parallel/test_resets.py \
+	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14
@@ -195,6 +198,7 @@ test-cuda: test-cuda-newest test-cuda-legacy
 # Megatron-Core cannot be imported with the newest PyTorch.
 test-cuda-newest: venv-cuda
 	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py)
+	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(CUDA_VENV)/bin/python -m pytest $(TORCH_UNIT_TESTS) --junitxml=$(JUNIT)/newest-torch.xml
 
 test-cuda-legacy: venv-cuda-legacy
 	$(call RUN_CUDA,cuda-legacy,$(LEGACY_CUDA_VENV),$(addprefix tests/cuda/,$(LEGACY_CUDA_TESTS)))
@@ -220,7 +224,7 @@ test-torch:
 	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
 	  tests/torch_versions/check_both_modes.py tests/torch_versions/check_recovery.py tests/unit/checkpoint \
-	  tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/test_torch_compat.py
+	  $(TORCH_UNIT_TESTS) tests/unit/model_aware/test_torch_compat.py
 
 check: venv
 	$(RUN)/ruff check .

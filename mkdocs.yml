@@ -88,6 +88,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/settings.md
+      - reference/pytorch.md
       - reference/input.md
       - reference/timeouts.md
       - reference/exit-codes.md

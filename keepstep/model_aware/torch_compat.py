@@ -10,11 +10,13 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.worker.process.torch_internals import (
     COMMIT_BARRIER,
     FSDP_RESET,
@@ -198,10 +200,10 @@ def _use_pipeline() -> None:
 
 
 def self_test() -> str | None:
-    """Return why model-aware mode does not work, or None. A feature that is known to be off does not count."""
+    """Return the line that reports a failure, or None. A feature that is known to be off does not count."""
     disabled = {piece.purpose for piece in missing()}
     failed = [piece for piece in run_smoke_tests() if piece.purpose not in disabled]
-    return f"{failed[0].name} {failed[0].detail}" if failed else None
+    return f"{SELF_TEST_FAILED}{failed[0].name} {failed[0].detail}" if failed else None
 
 
 def main() -> int:
@@ -226,7 +228,7 @@ def main() -> int:
         "nccl": dist.is_nccl_available(),
         "pieces": INTERNALS | INSTANCE_ATTRIBUTES,
         "used": used,
-        "missing": [{"name": p.name, "purpose": p.purpose, "detail": p.detail} for p in found],
+        "missing": [asdict(piece) | {"only_slows": piece.purpose == RERANK} for piece in found],
         "line": explain(found) if found else "",
         "seconds": time.monotonic() - started_s,
     }

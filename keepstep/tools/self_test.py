@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 from keepstep.core.job.protection.required_protection import PROTECTION_REQUIRED
+from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.tools.local_job import JobFailed, LaunchedJob, stoppable
 
 WORKLOAD = "keepstep.transparent.self_test_workload"
@@ -51,10 +52,11 @@ def why_recovery_fails() -> str | None:
             errors = (line for line in job.console_lines() if line.startswith(_ERROR_PREFIX))
             error = next(errors, job.last_output(1)).removeprefix(_ERROR_PREFIX)
             return error.rpartition(PROTECTION_REQUIRED)[2]  # the user has not passed that flag
-        if [incident["steps_lost"] for incident in job.incidents()] != [0]:
-            return "a test job did not recover from a kill in one incident without a lost step"
-    return None
+        incidents = job.incidents()
+    if [incident["steps_lost"] for incident in incidents] != [0]:
+        return "a test job did not recover from a kill in one incident without a lost step"
+    return incidents[0].get("inexact_reason")
 
 
-if __name__ == "__main__":
-    raise SystemExit(why_recovery_fails())
+if __name__ == "__main__" and (reason := why_recovery_fails()):
+    raise SystemExit(SELF_TEST_FAILED + reason)

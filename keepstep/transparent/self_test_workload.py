@@ -11,10 +11,24 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 STEPS = 10
 WIDTH = 4
+
+
+class StatefulSamples(Dataset[torch.Tensor]):
+    """Samples that depend on how many the loader's worker has read before, which a recovery must restore."""
+
+    def __init__(self) -> None:
+        self._reads = 0
+
+    def __len__(self) -> int:
+        return STEPS
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        self._reads += 1
+        return torch.randn(WIDTH) / (index + self._reads)
 
 
 def train(*, is_distributed: bool) -> list[torch.Tensor]:
@@ -28,8 +42,7 @@ def train(*, is_distributed: bool) -> list[torch.Tensor]:
     model = nn.Sequential(replicated, nn.Dropout(), sharded)
     # With powers of two, the result does not depend on whether a kernel fuses a multiplication and an addition.
     optimizer = torch.optim.SGD(model.parameters(), lr=0.125, momentum=0.5)
-    samples = torch.utils.data.TensorDataset(torch.randn(STEPS, WIDTH))
-    for (batch,) in DataLoader(samples, shuffle=True, num_workers=1):
+    for batch in DataLoader(StatefulSamples(), shuffle=True, num_workers=1):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
         optimizer.step()

@@ -9,10 +9,12 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
+from keepstep.model_aware import torch_compat
 from keepstep.worker.groups import nccl_check
 from keepstep.worker.groups.backend_names import NCCL_NAMES, NcclRequest
-from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
+from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT, NcclGroup
 from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric
 from tests.cuda.stub import control
 from tests.support.waiting import wait_until
@@ -37,8 +39,46 @@ def test_sends_between_two_of_three_ranks_survive_recoveries(tmp_path, mode, bac
     assert_recovers(tmp_path, mode, "sends", backend, TORCH_NCCL_RANKS_PER_ROOT="1")
 
 
-def test_self_test_passes(lane):
-    lane.spawn(nccl_check.main)
+def steps_a_pipeline_with_a_group_for_each_edge():
+    dist.init_process_group("nccl")
+    rank = dist.get_rank()
+    torch.cuda.set_device(rank)
+    layer = torch.nn.Linear(4, 4, device="cuda")
+    with dist.config.patch(pipeline_per_edge_p2p=True):
+        stage = PipelineStage(layer, rank, 2, torch.device("cuda", rank))
+    batch = torch.ones(2, 4, device="cuda")
+    ScheduleGPipe(stage, 2, loss_fn=torch.nn.MSELoss()).step(*[batch][rank:], target=batch)
+    assert layer.weight.grad.any()
+
+
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="needs pipeline_per_edge_p2p")
+def test_pipeline_may_split_its_group(lane):
+    job = lane.run(steps_a_pipeline_with_a_group_for_each_edge)
+    assert job.status == 0 and "runs unprotected" not in job.output, job.output
+
+
+def trains_although_the_backend_has_changed():
+    NcclGroup._backend_options = lambda group: None
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).cuda())
+    model(torch.ones(1, device="cuda")).backward()
+    torch.optim.SGD(model.parameters()).step()
+    dist.destroy_process_group()
+
+
+def test_script_trains_unprotected_if_no_backend_can_be_built(lane):
+    job = lane.run(trains_although_the_backend_has_changed, options=["--max-restarts", "0"])
+    assert job.status == 0 and job.output.count("runs unprotected") == 1, job.output
+
+
+def model_aware_self_test():
+    assert torch_compat.self_test() is None
+
+
+@pytest.mark.parametrize("part", [nccl_check.main, model_aware_self_test])
+def test_self_test_passes(lane, part):
+    lane.spawn(part)
 
 
 def connect():

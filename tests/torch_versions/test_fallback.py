@@ -12,11 +12,12 @@ import pytest
 
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.torch_versions.jobs import MODES, SCRIPTS, describe
-from tests.transparent.harness import run_baseline
+from tests.transparent.harness import run_baseline, run_protected
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 HERE = Path(__file__).parent
+ALTERED_PATH = os.pathsep.join([str(HERE / "altered"), str(HERE.parents[1])])
 SELF_TEST = "running a short self-test"
 
 
@@ -29,7 +30,7 @@ def run(folder, mode, alterations, *options, exit_code=0, faults=()):
     """Run with default flags and new interpreters. Return the console's text and the files of weights."""
     variables = {
         **os.environ,
-        "PYTHONPATH": os.pathsep.join([str(HERE / "altered"), str(HERE.parents[1])]),
+        "PYTHONPATH": ALTERED_PATH,
         "TEST_ALTERATIONS": alterations,
         "XDG_CACHE_HOME": str(folder / "cache"),
         "KEEPSTEP_FAULTS": json.dumps(faults),
@@ -93,3 +94,13 @@ def test_script_trains_as_under_torchrun_with_one_notice(tmp_path, weights, mode
 def test_required_protection_refuses_instead(tmp_path, mode, alterations):
     console, files = run(tmp_path, mode, alterations, "--require-protection", exit_code=EXIT_UNPROTECTED)
     assert "_new_process_group_helper has changed" in console and not files, console
+
+
+def test_ranks_on_several_nodes_restart_unprotected(tmp_path, weights):
+    variables = {"PYTHONPATH": ALTERED_PATH, "TEST_ALTERATIONS": "subgroup-of-rank-1"}
+    job = describe(
+        "transparent", nodes=2, preload=None, environment=variables, checkpoints=tmp_path / "checkpoints"
+    )
+    outcome = run_protected(tmp_path, job)
+    assert outcome.exit_code == 0 and outcome.files() == weights, outcome.describe()
+    assert outcome.console.count("runs unprotected") == 1 and not outcome.leftovers, outcome.describe()

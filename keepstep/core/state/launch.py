@@ -15,6 +15,7 @@ BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to t
 UNPROTECTED_VARIABLE = "KEEPSTEP_UNPROTECTED"  # set for the workers that run only the script
 # A failure report that contains this is about Keepstep's own connections, which the script does not need.
 GROUP_SETUP_FAILED = "Keepstep's setup of a process group failed"
+SELF_TEST_FAILED = "self-test failed: "  # starts the line in which a part of the self-test gives its reason
 RECORD_INPUTS_VARIABLE = "KEEPSTEP_RECORD_INPUTS"  # set for the workers of a job that saves checkpoints
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.

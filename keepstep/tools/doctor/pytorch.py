@@ -63,8 +63,7 @@ class TorchProbe:
 def _to_checks(answer: dict[str, Any]) -> Iterator[Check]:
     cuda = f", CUDA {answer['cuda']}" if answer["cuda"] else ", without CUDA"
     found = f"PyTorch {answer['torch']}{cuda}"
-    releases = answer["supported_releases"]
-    fix = f"a self-test decides whether jobs are protected: only PyTorch {releases[0]} to {releases[-1]} are tested"
+    fix = f"a self-test decides whether jobs are protected. For a tested version: pip install 'torch=={answer['supported']}.*'"
     yield Check("torch", "ok" if answer["tested"] else "warning", found, fix)
     if not answer["gloo"]:
         yield Check("gloo", "failed", "this PyTorch has no gloo", "install a PyTorch with gloo")
@@ -76,4 +75,4 @@ def _to_checks(answer: dict[str, Any]) -> Iterator[Check]:
         what = f"{piece['name']} {piece['detail']} (for {piece['purpose']})"
         effect = answer["optional_features"].get(piece["purpose"], "jobs train unprotected")
         fix = f"{effect} with this PyTorch: install torch=={answer['supported']}.*"
-        yield Check("torch internals", "failed", what, fix)
+        yield Check("torch internals", "warning" if piece["only_slows"] else "failed", what, fix)

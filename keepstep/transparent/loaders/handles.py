@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.transparent.loaders.pool import WorkerPool
-from keepstep.transparent.loaders.worker import QUEUES
+from keepstep.transparent.loaders.worker import QUEUES, arguments_to_keep
 
 
 class Handle:
@@ -94,5 +94,5 @@ class HandleContext:
 
     def Process(self, target: Callable[..., None], args: tuple[Any, ...]) -> ProcessHandle:  # noqa: N802
         handle = ProcessHandle(self._pool, args[QUEUES.start].number)
-        handle.launch = target, (*args[: QUEUES.start], *args[QUEUES.stop :])
+        handle.launch = target, arguments_to_keep(target, args)
         return handle

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -17,7 +16,7 @@ from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
 from keepstep.transparent.loaders.shared_values import SharedValue, SharedValueRule
-from keepstep.transparent.loaders.worker import QUEUES
+from keepstep.transparent.loaders.worker import is_known_loop
 from keepstep.transparent.snapshot import register_rule
 from keepstep.worker.process.patches import Patches
 
@@ -27,7 +26,6 @@ ITERATORS = frozenset(
         "torchdata.stateful_dataloader.stateful_dataloader._StatefulMultiProcessingDataLoaderIter",
     }
 )
-_QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
 
 
 def install(applies: Callable[[], bool] = lambda: True) -> None:
@@ -63,7 +61,7 @@ def _patch(cls: Any, applies: Callable[[], bool]) -> None:
         return
     # An iterator of an unknown version stays as it is, and snapshots report its processes as a problem.
     loop = getattr(sys.modules[cls.__module__], "_worker_loop", _utils.worker._worker_loop)
-    if list(inspect.signature(loop).parameters)[QUEUES] != _QUEUE_PARAMETERS:
+    if not is_known_loop(loop):
         return
     original = cls.__init__
 

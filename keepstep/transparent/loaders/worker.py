@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,7 +23,26 @@ WORK_PER_COST = 30  # but checkpoints take at most about 3% of the worker's time
 BYTES_PER_S = 50e6  # what a checkpoint is assumed to cost the rank, which stores and backs it up
 FREE_COST_S = 0.002  # checkpoints that are cheaper than this are not rationed
 QUEUES = slice(2, 5)  # the index queue, the result queue and the done event among the loop's arguments
+_QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
+_HOLDER_PARAMETER = "dataset_holder"
 _ROOT_NAMES = {1: "dataset", 3: "collate_fn", 6: "worker_init_fn"}
+
+
+def is_known_loop(loop: Callable[..., None]) -> bool:
+    """Return whether a worker loop takes its dataset and its queues where this module expects them."""
+    names = list(inspect.signature(loop).parameters)
+    return names[QUEUES] == _QUEUE_PARAMETERS and names[1] in ("dataset", _HOLDER_PARAMETER)
+
+
+def _takes_holder(loop: Callable[..., None]) -> bool:
+    """Return whether the loop takes its dataset out of a list, as PyTorch 2.15's does."""
+    return _HOLDER_PARAMETER in inspect.signature(loop).parameters
+
+
+def arguments_to_keep(loop: Callable[..., None], given: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the arguments of a worker loop without its queues, and with the dataset itself."""
+    kind, dataset = given[: QUEUES.start]
+    return kind, dataset[0] if _takes_holder(loop) else dataset, *given[QUEUES.stop :]
 
 
 def roots_of(arguments: Sequence[Any]) -> dict[str, object]:
@@ -39,7 +59,8 @@ def run_worker(
     channel = _Channel(
         number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)
     )
-    loop(*arguments[: QUEUES.start], channel, channel, done, *arguments[QUEUES.start :])
+    kind, dataset, *others = arguments
+    loop(kind, [dataset] if _takes_holder(loop) else dataset, channel, channel, done, *others)
 
 
 class _Channel:

@@ -76,6 +76,9 @@ class Nccl2Group(NcclGroup):
         # process has created so far, on which a survivor and a replacement disagree.
         self._has_pair_communicators = request.name == "nccl-lazy"
         self._pairs: dict[int, Any] = {}  # backends by peer
+        self._gloo_group = (
+            group  # while this object lives, `gloo` keeps a forked child from freeing its backend
+        )
 
     def attach_backend(self) -> None:
         """Do nothing: the backend's constructor would wait for the peers."""
@@ -125,7 +128,6 @@ class Nccl2Group(NcclGroup):
         group._set_default_backend(BACKEND.GLOO)
         group.bound_device_id = self._fabric.device
         group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
-        self._gloo_group = self._group  # a forked child is kept from freeing gloo through this object
         self._group = group
 
     def _create_backend(self, name: str, rank: int, size: int) -> Any:

@@ -8,6 +8,7 @@ import sys
 import torch
 import torch.distributed as dist
 
+from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric
 from keepstep.worker.process.devices import default_gpu_index
@@ -43,8 +44,8 @@ def main() -> None:
         _use_generation(device)
         _use_generation(device)
     except Exception as error:  # an incompatible PyTorch can raise anything
-        print(f"{type(error).__name__}: {error}".partition("\n")[0], file=sys.stderr, flush=True)
-        os._exit(1)  # the backend's destructor could wait, or print further lines
+        print(f"{SELF_TEST_FAILED}{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        os._exit(1)  # the backend's destructor could wait
 
 
 if __name__ == "__main__":

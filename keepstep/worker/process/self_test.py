@@ -22,6 +22,7 @@ from typing import NamedTuple
 import torch
 
 import keepstep
+from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.worker.process import torch_internals
 
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes
@@ -33,7 +34,7 @@ _JOB_VARIABLE_PREFIXES = ("KEEPSTEP_", "SLURM_", "PET_", "TORCHELASTIC_", "MASTE
 
 
 class SelfTestPart(NamedTuple):
-    """A module to run. If it exits with an error, the last line of its output says why."""
+    """A module to run. If it fails, it prints SELF_TEST_FAILED and the reason, and exits with an error."""
 
     name: str
     arguments: tuple[str, ...]
@@ -131,5 +132,7 @@ def _run(part: SelfTestPart) -> str | None:
         if status == 0:
             return None
         output.seek(0)
-        last_line = output.read().strip().rpartition("\n")[2]
-    return last_line[:_MAX_REASON_CHARS] if status > 0 and last_line else f"it ended with status {status}"
+        lines = output.read().splitlines()
+    reasons = (line.removeprefix(SELF_TEST_FAILED) for line in lines if line.startswith(SELF_TEST_FAILED))
+    crash = ": ".join([f"it ended with status {status}", *lines[-1:]])
+    return next(reasons, crash)[:_MAX_REASON_CHARS]

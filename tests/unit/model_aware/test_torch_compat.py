@@ -20,6 +20,7 @@ NOT_FROM_TORCH = {
     *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank", "_identity", "_segment"),
     *("_replace", "_bit_generator"),
+    *("_backend_options", "_fabric", "_group", "_store", "_uses_pair_communicator"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
     "_initial_iter_for_state_dict",
@@ -27,7 +28,13 @@ NOT_FROM_TORCH = {
 # Attributes that PyTorch sets only on some objects, so their absence proves nothing.
 OPTIONAL_ATTRIBUTES = {
     "_comm_ptr",
-    *("_C", "_cuda_hasPrimaryContext"),  # listed in CUDA builds only
+    "_FR_SELF_RECORDING_BACKENDS",
+    *(
+        "_C",
+        "_cuda_hasPrimaryContext",
+        "_ensure_backend_registered",
+        "_plugins",
+    ),  # listed in CUDA builds only
     "_in_backward_optimizers",
     "_pin_memory_thread",
     "_pin_memory_thread_done_event",

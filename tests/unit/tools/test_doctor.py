@@ -246,19 +246,36 @@ def test_command_prints_json(tmp_path: Path) -> None:
 
 
 def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = {"torch": "2.15.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
-    answer["supported_releases"] = torch_compat.SUPPORTED_RELEASES
-    assert next(pytorch._to_checks(answer | {"torch": "2.11.0"})).outcome == "ok"
+    answer = {"torch": "2.99.1", "supported": "2.13", "cuda": None, "gloo": True, "missing": [], "pieces": {}}
+    answer["tested"] = False
+    assert next(pytorch._to_checks(answer | {"torch": "2.11.0", "tested": True})).outcome == "ok"
     check = next(pytorch._to_checks(answer))
-    assert (check.outcome, check.found) == ("warning", "PyTorch 2.15.1, without CUDA")
+    assert (check.outcome, check.found) == ("warning", "PyTorch 2.99.1, without CUDA")
     assert "torch==2.13.*" in check.fix
-    monkeypatch.setattr(torch, "__version__", "2.15.1")
+    monkeypatch.setattr(torch, "__version__", "2.99.1")
     line = torch_compat.explain(
         [torch_compat.Missing("torch.thing", torch_compat.COMMIT_BARRIER, "is missing")]
     )
-    assert line.startswith("PyTorch 2.15.1: torch.thing is missing") and line.endswith(
-        "requires PyTorch 2.11 to 2.14"
+    assert line.startswith("PyTorch 2.99.1: torch.thing is missing") and line.endswith(
+        "is tested with PyTorch 2.8 to 2.16"
     )
+
+
+@pytest.mark.parametrize(
+    ("version", "tested"),
+    [
+        ("2.8.0", True),
+        ("2.16.1+cu132", True),
+        ("2.10.0.post102", True),
+        ("2.7.1", False),
+        ("2.17.0", False),
+        ("2.15.0a0+eb65b36914.nv26.10", False),
+        ("2.16.0.dev20261101+cu132", False),
+    ],
+)
+def test_only_final_builds_of_supported_releases_count_as_tested(monkeypatch, version, tested) -> None:
+    monkeypatch.setattr(torch, "__version__", version)
+    assert torch_compat.is_tested() is tested
 
 
 def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ class Rank:
             store=dist.HashStore(),
             timeout=timedelta(minutes=30),
         )
-        return self.collectives.create_group(options, None, False)
+        return self.collectives.create_group(options, None)
 
     def commit(self, *, final: bool = False) -> bool:
         """Pass a commit point, and return whether that was possible."""
