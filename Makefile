@@ -18,13 +18,14 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_stub_nccl.py::test_b
 	test_failures.py::test_aborted_collectives_never_deliver_invalid_data \
 	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
 # The unit tests of code that differs between PyTorch releases.
-TORCH_UNIT_TESTS := tests/unit/model_aware/parallel/test_resets.py \
+TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_assumed \
+	tests/unit/model_aware/parallel/test_resets.py \
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14
 CONDA_TORCH_3.11 := 2.13.0
-CONDA_TORCH_3.12 := 2.8.0
+CONDA_TORCH_3.12 := 2.9.1
 CONDA_TORCH_3.13 := 2.14.1
 CONDA_TORCH_3.14 := 2.10.0
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
@@ -213,7 +214,7 @@ test-pythons: $(PYTHONS:%=test-python-%)
 # Python 3.12 has the oldest supported PyTorch.
 test-python-%: python-%
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
-	  $(if $(filter 3.12,$*),tests/torch_versions/check_both_modes.py) \
+	  $(if $(filter 3.12,$*),tests/torch_versions/check_both_modes.py $(TORCH_UNIT_TESTS)) \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
 	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py tests/unit/transparent/changes \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \

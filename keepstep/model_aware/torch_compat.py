@@ -108,7 +108,9 @@ def _use_group() -> None:
 
 def _use_gloo() -> None:
     from keepstep.worker.groups.gloo import GlooFabric
+    from keepstep.worker.groups.gloo_check import check_gloo
 
+    check_gloo()
     fabric = GlooFabric("127.0.0.1")
     if not fabric.endpoints:
         raise RuntimeError("the listener of a gloo device was not found")

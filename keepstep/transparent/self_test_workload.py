@@ -1,4 +1,4 @@
-"""The unmodified script that `keepstep.tools.self_test` runs on two CPU ranks, one of which is killed.
+"""The training script that `keepstep.tools.self_test` runs on two CPU ranks, one of which is killed.
 
 It trains with DDP, FSDP2 and a loader, and fails unless the weights equal those of the same steps in one process.
 """
@@ -12,6 +12,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, Dataset
+
+from keepstep.worker.groups.gloo_check import check_gloo
 
 STEPS = 10
 WIDTH = 4
@@ -53,6 +55,8 @@ def train(*, is_distributed: bool) -> list[torch.Tensor]:
 def main() -> None:
     expected = train(is_distributed=False)
     dist.init_process_group("gloo")
+    if dist.get_rank() == 0:
+        check_gloo()
     if not all(map(torch.equal, expected, train(is_distributed=True))):
         raise RuntimeError("the weights after a recovery differ from those of an undisturbed run")
     dist.destroy_process_group()

@@ -83,8 +83,7 @@ def install() -> None:
     interception.install()
     cpu_adam.install()
     for module in (torch.cuda, torch.accelerator):
-        if hasattr(module, "empty_cache"):  # `torch.accelerator` has it since PyTorch 2.9
-            module.empty_cache = _freeing_first(module.empty_cache)
+        module.empty_cache = _freeing_first(module.empty_cache)  # type: ignore[attr-defined]
 
 
 def _freeing_first(original: Callable[[], None]) -> Callable[[], None]:

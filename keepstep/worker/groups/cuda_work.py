@@ -77,11 +77,7 @@ class DeviceWork:
         self._fabric.check()
 
     def _order_stream(self, native: Any) -> None:
-        # After an error, `wait` would abort the communicator.
-        if hasattr(native, "block_current_stream"):
-            native.block_current_stream()
-        else:
-            native.synchronize()  # the same operation in PyTorch 2.8
+        native.block_current_stream()  # after an error, `wait` would abort the communicator
 
     def native_future(self) -> Any:
         """Return PyTorch's future of the outputs, or None once a stream has waited. It completes at the launch."""

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import os
 import resource
 import select
@@ -40,6 +41,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.worker.process.priority import batch_threads
+from keepstep.worker.process.torch_internals import BEFORE_2_13
 
 BACKEND = dist.ProcessGroup.BackendType
 _FILES_PER_PEER = 3  # a connection, and its duplicates for watching and aborting it
@@ -122,7 +124,7 @@ class GlooFabric:
 
     def __init__(self, hostname: str) -> None:
         before = _listening_ports()
-        with batch_threads():
+        with batch_threads(), _naming_threads(EVENT_LOOP_THREAD):
             self._device = dist.ProcessGroupGloo.create_device(hostname=hostname, lazy_init=False)
         self._hostname = hostname
         self._ports = _listening_ports() - before
@@ -157,7 +159,7 @@ class GlooFabric:
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
         options._timeout = timedelta(seconds=connect_timeout_s)
-        with batch_threads():
+        with batch_threads(), _naming_threads(WORKER_THREAD):
             backend = dist.ProcessGroupGloo(store, rank, size, options)
         set_backend_timeout(backend, OPERATION_TIMEOUT)
         group = dist.ProcessGroup(store, rank, size)
@@ -180,7 +182,7 @@ class GlooFabric:
 
     def activity(self) -> Hashable:
         """Return a value that changes whenever a collective advances, or None while gloo is computing."""
-        threads = {task: state for task, state in _thread_states().items() if state[1]}  # not the event loop
+        threads = {task: state for task, state in thread_states().items() if state[1]}  # not the event loop
         if any(state != "S" for state, _ in threads.values()):
             return None
         counts = {}
@@ -321,10 +323,28 @@ def unfold(kept: bytes, size: int) -> bytes:
 
 WORKER_THREAD = "pt_gloo_runloop"  # runs collectives
 EVENT_LOOP_THREAD = "gloo_tcp_loop"  # polls the connections; wakes every 10 ms to check for shutdown
+_PR_SET_NAME, _PR_GET_NAME = 15, 16
+_THREAD_NAME_BYTES = 16
 TASKS = Path("/proc/self/task")
 # A thread waiting for the GIL wakes every 5 ms. A thread waiting for work does not.
 QUIET_S = 0.02
 DEADLINE_S = 5.0
+
+
+@contextlib.contextmanager
+def _naming_threads(name: str) -> Iterator[None]:
+    """Name the threads that the block starts, if PyTorch does not. A thread inherits the name of its creator."""
+    if not BEFORE_2_13:
+        yield
+        return
+    prctl = ctypes.CDLL(None).prctl
+    own_name = ctypes.create_string_buffer(_THREAD_NAME_BYTES)
+    prctl(_PR_GET_NAME, own_name)
+    prctl(_PR_SET_NAME, name.encode())
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_NAME, own_name)
 
 
 def keep_until_exit(group: object) -> None:
@@ -350,13 +370,13 @@ def wait_until_idle() -> None:
 
 def threads_are_idle() -> bool:
     """Return whether all of gloo's threads sleep through the next QUIET_S, according to /proc."""
-    if not (before := _thread_states()):
+    if not (before := thread_states()):
         return True
     time.sleep(QUIET_S)
-    return _thread_states() == before and all(state == "S" for state, _ in before.values())
+    return thread_states() == before and all(state == "S" for state, _ in before.values())
 
 
-def _thread_states() -> dict[str, tuple[str, str]]:
+def thread_states() -> dict[str, tuple[str, str]]:
     """Return each gloo thread's state and, for those that run collectives, its voluntary context switches."""
     found = {}
     for task in TASKS.iterdir() if TASKS.exists() else ():

@@ -47,9 +47,7 @@ NCCL_PART = SelfTestPart("nccl", ("keepstep.worker.groups.nccl_check",))
 
 def why_self_test_fails(part: SelfTestPart) -> str | None:
     """Return why an untested PyTorch cannot be protected, or None if it can. Only a job's workers call this."""
-    # The stub on which the NCCL path is tested does not work with PyTorch 2.8.
-    is_tested = torch_internals.is_tested() and (part is not NCCL_PART or torch_internals.RELEASE >= (2, 9))
-    if is_tested or _RUNNING_VARIABLE in os.environ:
+    if torch_internals.is_tested() or _RUNNING_VARIABLE in os.environ:
         return None
     try:
         failure = _result(part)

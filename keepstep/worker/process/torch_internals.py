@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 SUPPORTED = "2.13"  # the recommended release
-SUPPORTED_RELEASES = ("2.8", "2.9", "2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
+SUPPORTED_RELEASES = ("2.9", "2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
 
 
 def release() -> str:

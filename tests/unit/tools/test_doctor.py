@@ -257,17 +257,17 @@ def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.M
         [torch_compat.Missing("torch.thing", torch_compat.COMMIT_BARRIER, "is missing")]
     )
     assert line.startswith("PyTorch 2.99.1: torch.thing is missing") and line.endswith(
-        "is tested with PyTorch 2.8 to 2.16"
+        "is tested with PyTorch 2.9 to 2.16"
     )
 
 
 @pytest.mark.parametrize(
     ("version", "tested"),
     [
-        ("2.8.0", True),
+        ("2.9.0", True),
         ("2.16.1+cu132", True),
         ("2.10.0.post102", True),
-        ("2.7.1", False),
+        ("2.8.0", False),
         ("2.17.0", False),
         ("2.15.0a0+eb65b36914.nv26.10", False),
         ("2.16.0.dev20261101+cu132", False),

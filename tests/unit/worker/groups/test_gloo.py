@@ -24,7 +24,7 @@ import torch.distributed as dist
 
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
-from keepstep.worker.groups import gloo
+from keepstep.worker.groups import gloo, gloo_check
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.error_classifier import shorten_error
@@ -101,6 +101,14 @@ def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatc
         for group in groups:
             group.registry.drain()
             group.registry.detach()
+
+
+def test_gloo_behaves_as_assumed(monkeypatch: pytest.MonkeyPatch) -> None:
+    gloo_check.check_gloo()
+    monkeypatch.setattr(gloo_check, "LIMIT_S", 0.1)
+    monkeypatch.setattr(gloo_check, "set_backend_timeout", lambda *_: None)  # as in PyTorch 2.8
+    with pytest.raises(RuntimeError, match="keeps the timeout"):
+        gloo_check.check_gloo()
 
 
 def test_slow_receive_does_not_time_out() -> None:
