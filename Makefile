@@ -181,7 +181,7 @@ retest: venv
 # --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv
 	WHEEL_PYTHON=$(PYTHON) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel \
-	  tests/wheel/check_installation.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
+	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
 
 venv-cuda:
 	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
