@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -28,9 +29,18 @@ def resolve(*requirements: str) -> set[str]:
     return set(uv("pip", "compile", *options, "-", stdin="\n".join(requirements)).splitlines())
 
 
+@pytest.fixture(scope="module")
+def resolved_alone() -> dict[str, Future[set[str]]]:
+    """Each framework's versions. The resolver mostly waits for the index, so all run at once."""
+    with ThreadPoolExecutor(len(FRAMEWORKS)) as pool:
+        return {framework: pool.submit(resolve, framework) for framework in FRAMEWORKS}
+
+
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_framework_keeps_its_versions(wheel: Path, framework: str) -> None:
-    alone = resolve(framework)
+def test_framework_keeps_its_versions(
+    wheel: Path, resolved_alone: dict[str, Future[set[str]]], framework: str
+) -> None:
+    alone = resolved_alone[framework].result()
     assert alone < resolve(*sorted(alone), f"keepstep[{EXTRAS}] @ {wheel.as_uri()}")
 
 
