@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from datasets import IterableDataset
+from datasets import Dataset, IterableDataset
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer, get_linear_schedule_with_warmup
 
@@ -44,7 +44,7 @@ def token_stream(pattern: str, tokenizer: Any, context: int) -> IterableDataset:
         starts = range(0, len(tokens) - context + 1, context)
         return {"input_ids": [tokens[start : start + context] for start in starts]}
 
-    sequences = IterableDataset.from_text(pattern).map(pack, batched=True, remove_columns="text")
+    sequences = Dataset.from_text(pattern, streaming=True).map(pack, batched=True, remove_columns="text")
     return sequences.shuffle(seed=0, buffer_size=256).with_format("torch")
 
 
