@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 import torch
 
-import keepstep
 from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.worker.process import torch_internals
 
@@ -79,7 +78,7 @@ def _result(part: SelfTestPart) -> str | None:
 def _pass_marker(part: SelfTestPart) -> Path:
     """Return the file that says that this installation of Python, PyTorch and Keepstep has passed."""
     installation = [sys.version, torch.version.git_version]
-    for package in (torch, keepstep):
+    for package in (torch, sys.modules["keepstep"]):
         path = str(package.__file__)
         installation += [package.__version__, path, str(os.stat(path).st_mtime_ns)]
     digest = hashlib.sha256(repr(installation).encode()).hexdigest()[:16]
