@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
+import keepstep
 from keepstep.model_aware import torch_compat
 from keepstep.worker.groups import nccl_check
 from keepstep.worker.groups.backend_names import NCCL_NAMES, NcclRequest
@@ -29,7 +30,24 @@ SETUP_S = 5
 @pytest.mark.parametrize("mode", MODES)
 def test_recovery_gives_the_weights_of_torchrun(tmp_path, mode, layout):
     outcome = assert_recovers(tmp_path, mode, layout, "nccl")
-    assert "[TC]" not in outcome.console, "the backend has logged a warning"
+    assert "resource leak" not in outcome.console
+
+
+def ends_with_a_collective():
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    if os.environ["TEST_MODE"] == "transparent":
+        dist.init_process_group("nccl")
+    else:
+        keepstep.init("nccl")
+    control.configure(collective_ms=50)
+    dist.all_reduce(total := torch.ones(1 << 20, device="cuda"))
+    assert total[0].item() == 2
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_backend_logs_nothing_when_a_healthy_job_ends(stub, mode):
+    job = stub.run(ends_with_a_collective, env={"TEST_MODE": mode})
+    assert job.status == 0 and "ProcessGroupNCCL" not in job.output, job.output
 
 
 @pytest.mark.parametrize("backend", sorted(NCCL_NAMES - {"nccl"}) or ["nccl"])
@@ -58,7 +76,7 @@ def test_pipeline_may_split_its_group(lane):
 
 
 def trains_although_the_backend_has_changed():
-    NcclGroup._backend_options = lambda group: None
+    NcclGroup._backend_options = lambda group: object()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).cuda())

@@ -196,8 +196,9 @@ class DispatchCursor(PreparedCursor):
         super().__init__(loader, epochs, inner)
         self._on_inexact, self._is_warming_up = on_inexact, is_warming_up
         self._ranks = loader.state.num_processes
-        self._copies = self._ranks if loader.submesh_tp and not loader.split_batches else 1
-        self._group_size = 1 if loader.split_batches or loader.submesh_tp else self._ranks
+        tensor_parallel_mesh = getattr(loader, "submesh_tp", None)  # early versions of Accelerate have none
+        self._copies = self._ranks if tensor_parallel_mesh and not loader.split_batches else 1
+        self._group_size = 1 if loader.split_batches or tensor_parallel_mesh else self._ranks
         self._padding: Any = None  # the epoch's first samples, which fill up its last batch
         self._padding_checksum = 0
 

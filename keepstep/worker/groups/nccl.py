@@ -67,6 +67,7 @@ class NcclFabric(GlooFabric):
         self.failure = ""  # the first error of any communicator
         self.may_hold_unsent_data = False  # an operation was launched since the last barrier
         self.polled = 0  # running operations that the host polls, and that no stream waits for
+        self.is_exiting = False  # the process ends after the abort
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
@@ -208,11 +209,13 @@ class NcclFabric(GlooFabric):
         return _run_concurrently([group.abort for group in self.groups], timeout_s)
 
     def drain(self, timeout_s: float) -> bool:
-        """Wait for all queued work on the device. False on timeout."""
+        """After an abort, wait for all queued work on the device. False on timeout."""
 
         def synchronize() -> None:
             torch.cuda.set_device(self.device)
             torch.cuda.synchronize()
+            for group in self.groups:
+                group.finish_abort(is_exiting=self.is_exiting)
 
         return self.device.index is None or _run_concurrently([synchronize], timeout_s)
 

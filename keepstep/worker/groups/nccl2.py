@@ -148,6 +148,16 @@ class Nccl2Group(NcclGroup):
             self._interrupt_launch()
         super().abort()
 
+    def finish_abort(self, *, is_exiting: bool) -> None:
+        """Keep the destructors of the backends from warning of a resource leak."""
+        for backend in self.backends:
+            if is_exiting:
+                # Never destroy it. `shutdown` would report a healthy job's last operations as failed, unless the
+                # watchdog had already seen them complete.
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
+            else:
+                backend.shutdown()
+
     def _interrupt_launch(self) -> None:
         """Revoke the communicators, which ends their operations but frees nothing."""
         revoke = getattr(LOADED_LIBRARIES, "ncclCommRevoke", None)

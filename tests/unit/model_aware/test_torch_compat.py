@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from keepstep.worker.process import torch_internals
 from tests.support.work import lines_run
 
@@ -42,6 +44,7 @@ OPTIONAL_ATTRIBUTES = {
 }
 
 
+@pytest.mark.skipif(torch_internals.RELEASE < (2, 11), reason="lacks the internals for hot spares")
 def test_supported_pytorch_has_all_internals_and_the_check_is_fast() -> None:
     torch_internals.missing()
     assert torch_internals.missing() == []
@@ -120,6 +123,7 @@ def test_every_used_private_torch_name_is_listed() -> None:
     )
 
 
+@pytest.mark.skipif(torch_internals.RELEASE < (2, 11), reason="lacks the internals for hot spares")
 def test_missing_internal_and_changed_signature_are_detected() -> None:
     code = """
 import sys

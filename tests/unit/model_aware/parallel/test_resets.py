@@ -20,9 +20,9 @@ IN_ACCUMULATION = {2: ("forward", 2, 1), 3: ("backward", 2, 2), 5: ("backward", 
 
 
 KINDS = ["ddp", "ddp static", "ddp unused", "ddp accumulate", "fsdp", "fsdp bf16", "fsdp accumulate"]
-JOBS = {kind: (kind, IN_ACCUMULATION if "accumulate" in kind else FAULTS, True) for kind in KINDS} | {
-    "fsdp without reset": ("fsdp", FAULTS, False)
-}
+JOBS = {kind: (kind, IN_ACCUMULATION if "accumulate" in kind else FAULTS, True) for kind in KINDS}
+if torch.__version__ >= "2.11":  # earlier releases raise an error instead
+    JOBS["fsdp without reset"] = ("fsdp", FAULTS, False)
 
 
 def equal(one, other):
@@ -55,6 +55,7 @@ def test_training_matches_the_baseline_after_exceptions_and_resets(kind, identic
     assert identical[kind]
 
 
+@pytest.mark.skipif("fsdp without reset" not in JOBS, reason="this PyTorch raises an error")
 def test_fsdp_diverges_silently_without_a_reset(identical):
     assert not identical["fsdp without reset"]
 
