@@ -13,6 +13,7 @@ import pytest
 from keepstep.client.job import status_of
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.waiting import wait_until
 from tests.transparent.harness import (
     Call,
     JobDescription,
@@ -50,10 +51,13 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, baseline: Outcome) -> None:
     job = JobDescription("small.py", nodes=2, volatile=["results/*"])
     seen = []
-    plan = [
-        Call(3, lambda run_dir: seen.append(keepstep("status", "--run", run_dir)), pace_s=3),
-        Kill(6, node=True),
-    ]
+
+    def read_status(run_dir: Path) -> None:
+        # The controller learns of a step only with the agents' next report.
+        wait_until(lambda: status_of(RunDirectory(run_dir))["step"] >= 3, 60, "the report of step 3")
+        seen.append(keepstep("status", "--run", run_dir))
+
+    plan = [Call(3, read_status, pace_s=3), Kill(6, node=True)]
     outcome = run_protected(tmp_path, job, plan)
     assert_equivalent(replace(baseline, job=job), outcome)
     variables = json.loads((outcome.outputs / "results/1.json").read_text())
