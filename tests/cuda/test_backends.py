@@ -29,8 +29,7 @@ SETUP_S = 5
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 @pytest.mark.parametrize("mode", MODES)
 def test_recovery_gives_the_weights_of_torchrun(tmp_path, mode, layout):
-    outcome = assert_recovers(tmp_path, mode, layout, "nccl")
-    assert "resource leak" not in outcome.console
+    assert_recovers(tmp_path, mode, layout, "nccl")
 
 
 def ends_with_a_collective():

@@ -32,4 +32,3 @@ def assert_recovers(folder, mode, layout, backend, **variables):
         assert outcome.exit_code == 0 and outcome.files() == baseline.files(), outcome.describe()
     results = [(incident["steps_lost"], incident["bit_exact"]) for incident in outcome.incidents]
     assert results == [(0, True)] * 2, outcome.describe()
-    return outcome

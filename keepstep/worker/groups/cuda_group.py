@@ -295,9 +295,6 @@ class NcclGroup:
             for backend in self.backends:
                 backend.abort()
 
-    def finish_abort(self, *, is_exiting: bool) -> None:
-        """Call after `abort`, once the device has run all of the group's kernels."""
-
     def _interrupt_launch(self) -> None:
         """Release a launch on another thread, which may be blocked on a full queue."""
         with contextlib.suppress(RuntimeError):

@@ -67,7 +67,6 @@ class NcclFabric(GlooFabric):
         self.failure = ""  # the first error of any communicator
         self.may_hold_unsent_data = False  # an operation was launched since the last barrier
         self.polled = 0  # running operations that the host polls, and that no stream waits for
-        self.is_exiting = False  # the process ends after the abort
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
@@ -214,8 +213,6 @@ class NcclFabric(GlooFabric):
         def synchronize() -> None:
             torch.cuda.set_device(self.device)
             torch.cuda.synchronize()
-            for group in self.groups:
-                group.finish_abort(is_exiting=self.is_exiting)
 
         return self.device.index is None or _run_concurrently([synchronize], timeout_s)
 
@@ -223,6 +220,13 @@ class NcclFabric(GlooFabric):
         """The monitor exits the process if the abort misses its deadline."""
         if self.monitor is not None:
             self.monitor.join()
+
+    def release_at_exit(self) -> None:
+        """Drop the aborted groups before the interpreter's teardown."""
+        for group in self.groups:
+            if isinstance(group, Nccl2Group):
+                group.keep_until_exit()
+        self.groups.clear()
 
     def release(self) -> None:
         """Destroy the groups in the background: after an error, their destructors take seconds."""

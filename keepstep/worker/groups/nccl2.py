@@ -148,15 +148,13 @@ class Nccl2Group(NcclGroup):
             self._interrupt_launch()
         super().abort()
 
-    def finish_abort(self, *, is_exiting: bool) -> None:
-        """Keep the destructors of the backends from warning of a resource leak."""
+    def keep_until_exit(self) -> None:
+        """Never destroy the backends: after an abort, each would warn of a resource leak, even in a healthy job.
+
+        `shutdown()` is no remedy. It logs a stack trace unless the watchdog has seen every operation complete.
+        """
         for backend in self.backends:
-            if is_exiting:
-                # Never destroy it. `shutdown` would report a healthy job's last operations as failed, unless the
-                # watchdog had already seen them complete.
-                ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
-            else:
-                backend.shutdown()
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
 
     def _interrupt_launch(self) -> None:
         """Revoke the communicators, which ends their operations but frees nothing."""

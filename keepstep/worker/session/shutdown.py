@@ -202,8 +202,6 @@ class ExitHooks:
         # gloo's threads must not outlive the interpreter's teardown.
         with session.lock:
             fabric = session.fabric
-        if isinstance(fabric, NcclFabric):
-            fabric.is_exiting = True
         if isinstance(fabric, NcclFabric) and self._progress.final_barriers and session.store is not None:
             limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
             fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
@@ -213,4 +211,4 @@ class ExitHooks:
         session.groups.drain()
         session.groups.detach()
         if isinstance(fabric, NcclFabric):
-            fabric.groups.clear()
+            fabric.release_at_exit()
