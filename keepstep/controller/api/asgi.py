@@ -200,6 +200,8 @@ class AsgiConnection(asyncio.BufferedProtocol):
             raise _ClosedError
         path, _, query = request.target.partition(b"?")
         client = self.transport.get_extra_info("peername")
+        # Failover compares this with an agent's address, to learn whether they share a machine.
+        server = self.transport.get_extra_info("sockname")
         return {
             "type": kind,
             "asgi": {"version": "3.0", "spec_version": "2.4"},
@@ -210,6 +212,7 @@ class AsgiConnection(asyncio.BufferedProtocol):
             "query_string": query,
             "headers": list(request.headers),
             "client": client and client[:2],
+            "server": server and server[:2],
         }
 
     async def _next_event(self) -> Any:

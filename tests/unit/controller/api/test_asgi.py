@@ -300,3 +300,20 @@ def test_open_metrics_exempt_only_local_requests_for_metrics(run):
         assert b" 401 " in await site.ask(b"GET / HTTP/1.0\r\nHost: x/metrics?\r\n\r\n")
 
     run(scenario, wrap=lambda app: RequireToken(app, "token", open_metrics=True))
+
+
+def test_application_learns_the_address_at_which_an_agent_has_reached_it(run):
+    addresses = []
+
+    def recording(app):
+        async def record(scope, receive, send):
+            addresses.append(scope["server"])
+            await app(scope, receive, send)
+
+        return record
+
+    async def scenario(site):
+        async with site.connect():
+            assert addresses == [site.address]
+
+    run(scenario, wrap=recording)
