@@ -14,9 +14,10 @@ HARDWARE_TEXT = re.compile(
     r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|uncorrectable ECC|device-side assert|a kernel is stuck", re.I
 )
 # A device-side assert is an index error in the script, and out-of-memory means its batch is too large.
-SCRIPT_TEXT = re.compile(r"device-side assert|out of memory", re.I)
+# Some PyTorch releases end every CUDA error with advice on "device-side assertions".
+SCRIPT_TEXT = re.compile(r"device-side assert\b|out of memory", re.I)
 # What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
-AFTER_ABORT_TEXT = re.compile(r"device-side assert|illegal memory access|launch failure|peer", re.I)
+AFTER_ABORT_TEXT = re.compile(r"device-side assert\b|illegal memory access|launch failure|peer", re.I)
 PEER_TEXT = re.compile(
     r"gloo.*(Connection closed by peer|Connection reset|Broken pipe|Read error|Write error|Socket closed|Timed out)",
     re.I | re.S,
