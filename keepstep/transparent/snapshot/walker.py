@@ -8,6 +8,7 @@ followed after its parent has been seen to still refer to it.
 from __future__ import annotations
 
 import functools
+import sys
 import weakref
 from array import array
 from collections.abc import Callable, Collection
@@ -305,7 +306,7 @@ class HeapWalker:
         elif validity in (Validity.LIFETIME, Validity.ATTRIBUTES):
             entry.pins = description.children
             if type(obj).__weakrefoffset__:
-                entry.token = weakref.ref(obj)
+                entry.token = _reference_to(obj)
                 if validity is Validity.ATTRIBUTES:
                     entry.token = functools.partial(_if_unextended, entry.token, len(namespace_of(obj)))
         elif watched is not None and set(map(id, watched)).issuperset(entry.links):
@@ -345,6 +346,18 @@ class HeapWalker:
 
 def _has_grown(entries: dict[int, _Entry], key: int) -> bool:
     return key in entries and len(entries[key].links) >= LARGE // 4
+
+
+def _reference_to(obj: object) -> Callable[[], object]:
+    """Return a weak reference, or a strong one to a stream or an event.
+
+    PyTorch 2.11 frees CUDA's streams and events without clearing their weak references, whose use then crashes the
+    process. They own no tensor, so it is harmless that they live until the next walk.
+    """
+    torch = sys.modules.get("torch")
+    if torch is not None and issubclass(type(obj), (torch.Stream, torch.Event)):
+        return lambda: obj
+    return weakref.ref(obj)
 
 
 def _if_unextended(reference: Callable[[], object], attribute_count: int) -> object:
