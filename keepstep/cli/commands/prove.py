@@ -71,7 +71,8 @@ def prove(
     """Verify that a script recovers from faults bit for bit.
 
     Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
-    reported value and every tensor is compared. Each run is stopped 10 steps after the last fault.
+    reported value and every tensor is compared. An unmodified script also runs under torchrun. Each run is
+    stopped 10 steps after the last fault.
     """
     from keepstep.client.views.console import Console
     from keepstep.config.script_check import check_script

@@ -88,6 +88,20 @@ def first_difference(
     return None
 
 
+def first_call_difference(
+    torchrun: RunRecord, protected: RunRecord, *, stopped_early: bool
+) -> RunDifference | None:
+    """Compare the digests of each call of `optimizer.step()`. Runs that were stopped may have unequal lengths."""
+    for call in sorted({*torchrun.noted_steps, *protected.noted_steps}):
+        for rank in sorted({*torchrun.ranks, *protected.ranks}):
+            expected, found = (run.digests.get(rank, {}).get(call) for run in (torchrun, protected))
+            if found is None and stopped_early:
+                continue
+            if difference := _tensors(expected, found, rank, call, protected.steps, deaths=()):
+                return difference
+    return None
+
+
 def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> RunDifference | None:
     ours: Mapping[str, float] = expected.values.get(rank, {}).get(step, {})
     theirs: Mapping[str, float] = found.values.get(rank, {}).get(step, {})

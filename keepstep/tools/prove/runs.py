@@ -1,6 +1,7 @@
-"""Run the two baseline jobs and the fault-injected job of `keepstep prove`, and judge the result.
+"""Run the baseline jobs and the fault-injected job of `keepstep prove`, and judge the result.
 
-Each is a real `keepstep run` job. The third is skipped if the first two already decide the result.
+Two baselines are `keepstep run` jobs. An unmodified script has a third one, under torchrun. A run is skipped if the
+earlier ones already decide the result.
 """
 
 from __future__ import annotations
@@ -19,15 +20,23 @@ from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from keepstep.tools.prove.compare import Death, RunDifference, first_difference, same_state, usual_cause
+from keepstep.tools.prove.compare import (
+    Death,
+    RunDifference,
+    first_call_difference,
+    first_difference,
+    same_state,
+    usual_cause,
+)
 from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections
 from keepstep.tools.prove.record import RunRecord, read_suspects
+from keepstep.tools.prove.torchrun import record_under_torchrun
 from keepstep.tools.prove.view import ProveView
 
 NO_LIMIT_S = 30 * 86_400.0
 # The default time limit with faults: a constant plus a multiple of the baseline's duration.
 FAULT_RUN_LIMIT_S, FAULT_RUN_LIMIT_FACTOR = 300.0, 10.0
-RUNS = ("undisturbed-1", "undisturbed-2", "with-faults")
+RUNS = ("undisturbed-1", "undisturbed-2", "with-faults", "torchrun")
 SHOWN_PREFIXES = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
 
 
@@ -52,11 +61,16 @@ class ProofRequest:
 
 @dataclass(slots=True, kw_only=True)
 class Proof:
-    """The result of `keepstep prove`. `identical` is None if it is inconclusive."""
+    """The result of `keepstep prove`. `identical` is None if it is inconclusive.
+
+    `equals_torchrun` is None if that was not compared. For an unmodified script, `torchrun_error` then says why.
+    """
 
     steps: int
     stopped_early: bool = False
     deterministic: bool = True
+    equals_torchrun: bool | None = None
+    torchrun_error: str | None = None
     identical: bool | None = None
     first_difference: RunDifference | None = None
     cause: str = ""
@@ -85,6 +99,7 @@ class Proof:
         difference = self.first_difference
         return {
             "deterministic": self.deterministic,
+            "equals_torchrun": self.equals_torchrun,
             "identical": self.identical,
             "first_difference": None if difference is None else difference.as_json(),
             "usual_cause": self.cause or None,
@@ -125,10 +140,14 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
         proof.cause = usual_cause(difference, state_agrees=same_state(first, second))
         return proof
     if any(beyond_the_end(fault, first.steps) for fault in request.faults):
-        return proof  # a fault cannot be injected, so the third run would prove nothing
+        return proof  # a fault cannot be injected, so further runs would prove nothing
     limit_s = request.limit_s or FAULT_RUN_LIMIT_S + FAULT_RUN_LIMIT_FACTOR * max(
         run.seconds for run in baselines
     )
+    _compare_with_torchrun(request, folder, view, proof, limit_s)
+    if proof.equals_torchrun is False:
+        proof.identical = False
+        return proof
     view.begin("with faults", first.steps)
     faulted = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
     proof.incidents = faulted.incidents
@@ -154,6 +173,36 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
     elif all(injection.injected for injection in proof.injections):
         proof.identical = True
     return proof
+
+
+def _compare_with_torchrun(
+    request: ProofRequest, folder: Path, view: ProveView, proof: Proof, limit_s: float
+) -> None:
+    """Record in `proof` whether the first baseline equals a run without Keepstep."""
+    protected = RunRecord(folder / RUNS[0] / "calls")
+    protected.poll()
+    if not protected.digests:  # only transparent mode writes these
+        return
+
+    def is_enough(record: RunRecord) -> bool:
+        view.reached(record.steps)
+        return proof.stopped_early and all(
+            len(record.digests.get(rank, ())) >= len(calls) for rank, calls in protected.digests.items()
+        )
+
+    view.begin("under torchrun", protected.steps)
+    started_s = time.monotonic()
+    command = [*(["-m"] if request.module else []), request.script, *request.args]
+    try:
+        record = record_under_torchrun(
+            command, folder / RUNS[3], ranks=request.ranks, limit_s=limit_s, is_enough=is_enough
+        )
+    except JobFailed as error:  # a script may need the variables that Keepstep sets
+        proof.torchrun_error = str(error)
+    else:
+        proof.first_difference = first_call_difference(record, protected, stopped_early=proof.stopped_early)
+        proof.equals_torchrun = proof.first_difference is None
+    view.end(time.monotonic() - started_s)
 
 
 def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()) -> RunDifference | None:
@@ -193,6 +242,7 @@ def _run(
         run_dir=run_dir,
         environment={
             "KEEPSTEP_FINGERPRINT": "steps",
+            "KEEPSTEP_FINGERPRINT_CALLS": str(request.max_steps) if run_dir.name == RUNS[0] else "",
             "KEEPSTEP_FAULTS": json.dumps([str(fault) for fault in faults]),
             "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that signal handlers save nothing for the next run
         },
@@ -251,6 +301,12 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
             f"first difference: {difference}",
             f"usual cause:      {proof.cause}",
         ]
+    if proof.equals_torchrun is False:
+        return [
+            "Not identical: even without faults, the script's results differ from those under torchrun.",
+            f"first difference: {difference}, counting each call of optimizer.step() as a step",
+            "Unless the script depends on its launcher's variables, report this to Keepstep's maintainers.",
+        ]
     missed = [injection.why_not(proof.steps) for injection in proof.injections if not injection.injected]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
@@ -286,6 +342,12 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
         ]
     if not proof.identical:
         return ["Inconclusive: a fault was not injected.", *missed]
+    if proof.equals_torchrun:
+        reasons.append("The baseline equals a run under torchrun, without Keepstep.")
+    if proof.torchrun_error is not None:
+        reasons.append(
+            f"warning: both baselines ran with Keepstep, because {proof.torchrun_error}. --keep saves its output."
+        )
     return [
         f"Identical: {proof.steps} steps on {request.ranks} ranks; every reported value and every "
         "tensor after every step match the baseline run bit for bit.",

@@ -15,13 +15,12 @@ from torch.optim import Optimizer
 from keepstep.core.events import FingerprintTaken, PriorUpdatesCounted, ReplicaChecked, StateDescribed
 from keepstep.core.replicas.comparison import encode
 from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
+from keepstep.transparent.tensors.digests import CallRecorder, named_tensors, report_line
 from keepstep.transparent.tensors.layout import (
     OptimizerValues,
     Region,
     StorageLayout,
     StorageRole,
-    has_storage,
-    local_of,
 )
 from keepstep.transparent.tensors.peers import table_of
 from keepstep.transparent.tensors.state import TensorState
@@ -37,7 +36,6 @@ from keepstep.worker.session.state_report import (
 )
 from keepstep.worker.tensors import fingerprint, shard
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
-from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -55,6 +53,10 @@ class StateReports:
         self.described = False
         self._failed = False
         self._has_counted = False
+        self._calls: CallRecorder | None = None
+        if max_steps := os.environ.get("KEEPSTEP_FINGERPRINT_CALLS"):
+            folder = os.path.join(session.identity.run_dir, "calls")
+            self._calls = CallRecorder(folder, lambda: session.segment.step <= float(max_steps))
 
     @property
     def _first_step(self) -> int:
@@ -79,7 +81,7 @@ class StateReports:
         step, first = session.segment.step, self._first_step
         try:
             if self._mode:
-                self._digested = _named_tensors(optimizer)
+                self._digested = named_tensors(optimizer)
             if self._mode == "steps":
                 self._write("fingerprint", step - 1)
             if layout is None:  # protection is off
@@ -97,15 +99,13 @@ class StateReports:
         """Write the digest of the final state."""
         if self._digested and not self._failed:
             self._write("final", self._session.segment.step)
+        if self._calls is not None:
+            self._calls.write()
 
     def _write(self, kind: str, step: int) -> None:
         rank = self._session.rank
         assert rank is not None
-        digests = fingerprint.digests(
-            {name: one for name, one in self._digested.items() if _is_readable(one)}
-        )
-        line = {kind: True, "step": step, "digest": fingerprint.combine_digests(digests), "tensors": digests}
-        self._reports.write(rank, line)
+        self._reports.write(rank, report_line(kind, step, self._digested))
 
     def _compare(self, layout: StorageLayout, step: int) -> None:
         """Send the checksums of one share of the regions, if it is time."""
@@ -170,24 +170,3 @@ def _sampled_digest(tensors: dict[str, Tensor]) -> str:
     for name, tensor in tensors.items():
         sampled |= sample_ends(name, in_memory_order(tensor))
     return fingerprint.combine_digests(fingerprint.digests(sampled))
-
-
-def _named_tensors(optimizer: Optimizer) -> dict[str, Tensor]:
-    """Return an optimizer's tensors, and the other parameters and buffers of the wrapped models that it trains."""
-    layout = StorageLayout(OptimizerValues({0: optimizer}))
-    labels = layout.labels()
-    found = {labels[one.name].removeprefix("optimizer0/"): one.tensor for one in layout.regions}
-    found |= {path: one for path, one in layout.parameters.items() if path not in labels}  # shared storages
-    for wrapper in find_wrappers(with_wrappers()):
-        if layout.parameter_ids.isdisjoint(map(id, wrapper.parameters())):
-            continue
-        for name, tensor in (*wrapper.named_parameters(), *wrapper.named_buffers()):
-            if id(tensor) not in layout.parameter_ids:
-                found[name if name not in found else f"{name} ({len(found)})"] = tensor
-    return found
-
-
-def _is_readable(tensor: Tensor) -> bool:
-    """Return whether a tensor has its bytes. FSDP frees the storages of gathered parameters."""
-    local = local_of(tensor)
-    return has_storage(local) and local.untyped_storage().nbytes() > 0

@@ -125,6 +125,48 @@ def test_endless_script_is_stopped_after_the_last_fault(
     assert [incident["resolution"] for incident in result["incidents"]] == ["rebuilt"]
     assert not (tmp_path / "saved").exists()
     assert "--compare-steps 0 for the whole run" in output
+    assert result["equals_torchrun"] is (True if script is ENDLESS else None)
+
+
+# At the step in its argument, it behaves differently without Keepstep.
+LAUNCHER_DEPENDENT = """
+import os
+import sys
+import torch
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(8):
+    model(torch.ones(4)).sum().backward()
+    if step == int(sys.argv[1]) and "KEEPSTEP_WORKER" not in os.environ:
+        assert "fails" not in sys.argv
+        model.bias.grad += 1
+    optimizer.step()
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("step", [2, 7])
+def test_difference_from_torchrun_fails_the_proof(tmp_path: Path, step: int) -> None:
+    (tmp_path / "train.py").write_text(LAUNCHER_DEPENDENT)
+    code, result, output = prove(*ONE_RANK, "--kill", "rank=0,step=6", "train.py", str(step), cwd=tmp_path)
+    assert (code, result["deterministic"], result["equals_torchrun"]) == (1, True, False), output
+    assert result["first_difference"]["step"] == step
+    assert "differ from those under torchrun" in output
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(300)
+def test_script_that_needs_keepstep_is_proven_with_a_warning(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_REDUNDANCY", "mirror")
+    (tmp_path / "train.py").write_text(LAUNCHER_DEPENDENT)
+    code, result, output = prove(*ONE_RANK, "--kill", "rank=0,step=6", "train.py", "2", "fails", cwd=tmp_path)
+    assert (code, result["identical"], result["equals_torchrun"]) == (0, True, None), output
+    assert "under torchrun, the script exits with code 1" in output
 
 
 @pytest.mark.integration

@@ -1,0 +1,81 @@
+"""Run an unmodified script without Keepstep, to show that protection does not change its results."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import psutil
+
+from keepstep.tools.local_job import END_GRACE_S, POLL_S, JobFailed, starting
+from keepstep.tools.prove.record import RunRecord
+
+# An agent gives its workers the same defaults, and both can change a result.
+WORKER_DEFAULTS = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+
+
+def record_under_torchrun(
+    command: Sequence[str],
+    folder: Path,
+    *,
+    ranks: int,
+    limit_s: float,
+    is_enough: Callable[[RunRecord], bool],
+) -> RunRecord:
+    """Return the digests of each call of `optimizer.step()`.
+
+    Args:
+        command: The words after `python`.
+        is_enough: Is polled with the digests so far. The job is killed once it returns True.
+
+    Raises:
+        JobFailed: The script has failed, or has not ended within `limit_s`.
+    """
+    record = RunRecord(folder)
+    console_path = folder.with_name(f"{folder.name}.console.txt")
+    torchrun = [
+        *(sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"),
+        *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
+        *("--module", "keepstep.transparent.baseline_main", str(folder), json.dumps(command)),
+    ]
+    with console_path.open("wb") as console, starting() as unfinished:
+        process = subprocess.Popen(
+            torchrun,
+            stdin=subprocess.DEVNULL,
+            stdout=console,
+            stderr=subprocess.STDOUT,
+            env=WORKER_DEFAULTS | os.environ,
+            start_new_session=True,
+        )
+        unfinished.callback(_kill, process)
+    try:
+        deadline_s = time.monotonic() + limit_s
+        while time.monotonic() < deadline_s:
+            code = process.poll()  # read first: a job that has exited writes nothing more
+            record.poll()
+            if is_enough(record) or code == 0:
+                return record
+            if code is not None:
+                raise JobFailed(f"under torchrun, the script exits with code {code}")
+            time.sleep(POLL_S)
+        raise JobFailed(f"under torchrun, the script did not finish within {limit_s:.0f} s")
+    finally:
+        _kill(process)
+
+
+def _kill(torchrun: subprocess.Popen[bytes]) -> None:
+    """End the job with SIGKILL, so that the script's signal handlers save nothing for the next run."""
+    if torchrun.poll() is not None:
+        return
+    launcher = psutil.Process(torchrun.pid)
+    launcher.suspend()  # it would send SIGTERM to the other ranks when the first one dies
+    for process in (*launcher.children(recursive=True), launcher):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    torchrun.wait(END_GRACE_S)
