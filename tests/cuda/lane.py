@@ -130,7 +130,7 @@ def _assert_exact(baseline: FinishedJob, job: FinishedJob) -> None:
     incidents = job.ledger("incident_closed")
     assert incidents, f"no incident was recorded\n{job.output}"
     for incident in incidents:  # a restart from step 0 would reproduce the baseline too
-        awaits_drill = "unverified" in incident and "inexact_reason" not in incident
+        awaits_drill = incident.get("unverified", "").startswith("no drill has passed yet")
         assert incident["steps_lost"] == 0 and (incident["bit_exact"] or awaits_drill), (
             f"{incident}\n{job.output}"
         )

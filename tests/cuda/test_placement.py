@@ -51,7 +51,7 @@ def test_rank_keeps_its_gpu_until_that_is_lost(stub: Lane, tmp_path: Path, scrip
     arguments = (script, "--steps", "60")
     baseline = stub.baseline(arguments, 4)
     permit(tmp_path, 8)
-    command = ("--drill-interval", "0", *arguments, "--permit", str(tmp_path / "permit"))
+    command = (*arguments, "--permit", str(tmp_path / "permit"))
     with Cluster(tmp_path, command, spares=2, environment=environment()) as job:
         for name, gpus in (("node0", "0,1"), ("node1", "2,3"), ("spare0", "4,5")):
             job.add(name, slots=2, spare=name == "spare0", prefix=("env", f"CUDA_VISIBLE_DEVICES={gpus}"))

@@ -33,7 +33,7 @@ from tests.cuda.lane import TRAIN, Lane
 from tests.cuda.stub import control
 from tests.integration.recovery.test_stalled_network import SCRIPT
 from tests.transparent.harness import JobDescription, check
-from tests.transparent.test_migration import command
+from tests.transparent.harness.commands import command
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -68,7 +68,7 @@ def test_transparent_recovery_survives_the_death_of_the_source(lane: Lane) -> No
 
 
 def test_transparent_migration_uses_nccl(lane: Lane, tmp_path: Path) -> None:
-    job = JobDescription(SCRIPT, ["transparent", "cuda", "8", "120"], baseline="keepstep")
+    job = JobDescription(SCRIPT, ["transparent", "cuda", "8", "120"])
     check(tmp_path, job, [command("migrate", "--rank", "1")])
     assert any(
         "from worker 1 over NCCL" in log.read_text() for log in tmp_path.glob("protected/run/logs/*.stderr")

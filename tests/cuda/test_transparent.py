@@ -22,7 +22,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 from tests.transparent.test_changes import check_resumes_after_changes
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
@@ -33,7 +33,7 @@ UNMODIFIED = SCRIPTS / "unmodified.py"
 
 def test_ddp_and_other_collectives(tmp_path: Path) -> None:
     kills = [Kill(2, ranks=(2,), at="before backward"), Kill(6, ranks=(0,), at="communicated")]
-    job = JobDescription(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120)
+    job = JobDescription(UNMODIFIED, ["10"], ranks=3, timeout_s=120)
     logs = [path.read_text() for path in check(tmp_path, job, kills).run_dir.glob("logs/*.stderr")]
     # The script's is_available() leaves NVML's device file open, which must not stop spares from running ahead.
     assert logs and not any("initialized a GPU driver" in log for log in logs)
@@ -50,7 +50,7 @@ def test_every_collective_in_model_aware_mode(lane: Lane) -> None:
 
 
 def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, tmp_path: Path) -> None:
-    job = JobDescription(SCRIPTS / "cuda_objects.py", options=DRILLS)
+    job = JobDescription(SCRIPTS / "cuda_objects.py")
     [incident] = check(tmp_path, job, [Drills(step=12), Kill(60, at="prefetching")]).incidents
     assert incident["bit_exact"] and "restarted_in_place" not in incident
 
@@ -109,7 +109,6 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
         "unreplicated.py",
         ["fsdp", "6", "cuda"],
         options=("--redundancy", "mirror"),
-        baseline="keepstep",
         timeout_s=120,
     )
     [incident] = check(tmp_path, job, [Kill(3, ranks=(1,), at="reduced")]).incidents
@@ -139,7 +138,7 @@ def test_equal_tensors_come_from_a_peer_that_restarts(tmp_path: Path) -> None:
 
 def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
     options = ("--checkpoint-every", "5steps", "--max-restarts", "0", "--spare-timeout", "0.1")
-    job = JobDescription("preempted.py", ["fsdp", "cuda"], spares=0, baseline="keepstep")
+    job = JobDescription("preempted.py", ["fsdp", "cuda"], spares=0)
     baseline = run_baseline(tmp_path / "baseline", job)
     job = dataclasses.replace(job, options=options, checkpoints=tmp_path / "checkpoints")
     first = run_protected(tmp_path / "first", job, [Kill(8, at="reduced")])
@@ -150,9 +149,7 @@ def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
 
 
 def test_fsdp_resumes_after_changes(tmp_path: Path) -> None:
-    check_resumes_after_changes(
-        tmp_path, JobDescription("months.py", ["fsdp", "--device", "cuda"], baseline="keepstep")
-    )
+    check_resumes_after_changes(tmp_path, JobDescription("months.py", ["fsdp", "--device", "cuda"]))
 
 
 def test_ranks_restart_from_prestarted_processes(stub: Lane, tmp_path: Path) -> None:

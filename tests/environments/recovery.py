@@ -62,7 +62,7 @@ def assert_recovers(
 
     give_to_user(folder)
     keepstep = wrap([sys.executable, "-m", "keepstep"])
-    line = "run --nproc-per-node 2 --spares 1 --log-dir run --drill-interval 0"
+    line = "run --nproc-per-node 2 --spares 1 --log-dir run"
     faults = {"KEEPSTEP_FAULTS": json.dumps(FAULTS)}
     console = run([*keepstep, *line.split(), *options, *script], folder, {**environment, **faults})
     assert _take_steps(folder) == baseline, console

@@ -19,7 +19,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 SCRIPTS = Path(__file__).with_name("scripts")
 MARKS = [pytest.mark.integration, pytest.mark.timeout(900)]  # the harness has its own deadlines
@@ -29,7 +29,6 @@ def check_exact_recoveries(
     folder: Path, job: JobDescription, *kills: Kill, exported: Exported | None = None
 ) -> Outcome:
     """Assert that the job passes its drills, and that after these kills it is bit-exact and equals its baseline."""
-    job = dataclasses.replace(job, options=(*job.options, *DRILLS))
     baseline = run_baseline(folder / "baseline", exported.recording(folder, job) if exported else job)
     job = exported.saving(folder, job) if exported else job
     outcome = run_protected(folder / "protected", job, [Drills(step=6), *kills])

@@ -13,7 +13,8 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.test_migration import assert_every_segment_ran_once, command
+from tests.transparent.harness.commands import command
+from tests.transparent.test_migration import assert_every_segment_ran_once
 
 pytestmark = MARKS
 

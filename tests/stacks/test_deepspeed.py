@@ -10,8 +10,6 @@ from benchmarks import sharded
 from tests.stacks.checks import (
     MARKS,
     SCRIPTS,
-    check_exact_recoveries,
-    check_resume,
     count_scratch_buffers,
     reported_step_bytes,
 )
@@ -19,15 +17,17 @@ from tests.stacks.exports import Exported
 from tests.transparent.harness import (
     JobDescription,
     Kill,
+    Stop,
     check,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills, drill_results
+from tests.transparent.harness.drills import Drills, drill_results
+from tests.transparent.harness.life_cycle import MIGRATION, LifeCycle
 from tests.transparent.test_launchers import KILLS, launched
-from tests.transparent.test_migration import command
 
 pytestmark = MARKS
-LATER_GROUPS = {1: "bias", 2: "bias", 3: "bias|3.weight"}  # a checkpoint follows the first group's update
+STEPS = 64
+SAVES = ("--checkpoint-every", "5steps")
 
 
 def zero(stage, steps, **options):
@@ -36,16 +36,42 @@ def zero(stage, steps, **options):
     )
 
 
-@pytest.mark.parametrize("stage", [1, 2, 3])
-def test_zero_with_several_groups_recovers_exactly(tmp_path, stage):
-    outcome = check_exact_recoveries(
-        tmp_path,
-        zero(stage, 24),
+class ZeroLifeCycle(LifeCycle):
+    plan = (
+        Drills(step=6),
         Kill(15),
+        Kill(ranks=(0,), at="reduced"),
+        Stop(25, saved=True),
+        Kill(28, at="reduced"),
+        MIGRATION,
         Kill(ranks=(0,), at="saved"),
-        exported=Exported(5, LATER_GROUPS[stage]),
     )
-    assert outcome.announcements[-1].step == 24  # the groups share a step
+    calls_per_step = 2
+    exported = Exported(5, behind="bias")  # a checkpoint follows the first group's update
+
+    @classmethod
+    def baseline_job(cls, folder):
+        return cls.exported.recording(folder, cls.job)
+
+    def test_groups_share_a_step(self, runs):
+        assert runs.resumed.announcements[-1].step == STEPS
+
+    def test_export_equals_the_state_that_deepspeed_gathers(self, runs):
+        self.exported.compare(runs.folder)
+
+
+class TestZero1(ZeroLifeCycle):
+    job = zero(1, STEPS, options=SAVES)
+
+
+class TestZero2(ZeroLifeCycle):
+    job = zero(2, STEPS, options=SAVES)
+
+
+class TestZero3(ZeroLifeCycle):
+    job = zero(3, STEPS, options=SAVES)
+    calls_per_step = 3
+    exported = Exported(5, behind="bias|3.weight")
 
 
 def test_zero_with_large_groups_survives_a_kill_and_a_node_loss(tmp_path):
@@ -67,23 +93,11 @@ def test_zero_mirrors_what_it_reports_and_less_than_two_gradient_shards(tmp_path
     assert reported_step_bytes(outcome) == pytest.approx(traffic["step_bytes"], rel=0.02)
 
 
-def test_zero_resumes_from_a_checkpoint(tmp_path):
-    check_resume(tmp_path, zero(2, 44), calls_per_step=2)
-
-
-def test_zero_migrates_without_repeating_a_step(tmp_path):
-    outcome = check(tmp_path, zero(3, 60), [command("migrate", "--rank", "1")])
-    assert len(outcome.weights(1, "step")) == len(outcome.weights(0, "step"))
-    assert (
-        len({seen.worker for seen in outcome.announcements if seen.rank == 1 and seen.place == "step"}) == 2
-    )
-
-
 def test_job_of_the_deepspeed_launcher_passes_drills_and_recovers(tmp_path):
     launcher = (
         "deepspeed --num_gpus 2 --hostfile hosts --no_ssh_check --master_addr 127.0.0.1 --master_port PORT"
     )
-    outcome = check(tmp_path, launched(launcher, options=DRILLS), [Drills(), *KILLS])
+    outcome = check(tmp_path, launched(launcher), [Drills(), *KILLS])
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
 
 

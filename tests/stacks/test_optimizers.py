@@ -18,7 +18,7 @@ JOBS = {
     "fsdp1": JobDescription(SCRIPT, ["fsdp1", "40"]),
     "fsdp1_original_parameters": JobDescription(SCRIPT, ["fsdp1_original_parameters", "40"]),
     "muon_fsdp2": JobDescription(SCRIPT, ["muon", "22"], options=("--require-protection",)),
-    "muon_hsdp": JobDescription(SCRIPT, ["muon", "22"], ranks=4, baseline="torchrun"),
+    "muon_hsdp": JobDescription(SCRIPT, ["muon", "22"], ranks=4),
     "own_zero": JobDescription(SCRIPT, ["own_zero", "40"], environment=LARGE),
     "late_argument": JobDescription(SCRIPT, ["late_argument", "32"]),
     "callback": JobDescription(SCRIPT, ["callback", "32"]),

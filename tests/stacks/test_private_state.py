@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries
 from tests.transparent.harness import JobDescription, Kill, check, run_protected
-from tests.transparent.test_migration import command
+from tests.transparent.harness.commands import command
 
 pytestmark = MARKS
 SCRIPT = SCRIPTS / "private_average.py"

@@ -8,9 +8,10 @@ import json
 import random
 import shutil
 
-from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
-from tests.transparent.harness import JobDescription, Kill, check, run_baseline
-from tests.transparent.test_migration import assert_every_segment_ran_once, command
+from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries
+from tests.transparent.harness import JobDescription, Kill, Stop, run_baseline
+from tests.transparent.harness.drills import Drills
+from tests.transparent.harness.life_cycle import MIGRATION, LifeCycle
 
 pytestmark = MARKS
 
@@ -52,8 +53,16 @@ def titan(model, steps):
     )
 
 
-def test_llama_recovers_exactly(tmp_path):
-    check_exact_recoveries(tmp_path, titan(LLAMA, 40), Kill(21), Kill(ranks=(0,), at="saved"))
+class TestLlama(LifeCycle):
+    job = dataclasses.replace(titan(LLAMA, 70), options=("--checkpoint-every", "8steps"))
+    plan = (
+        Drills(step=6),
+        Kill(21),
+        Kill(ranks=(0,), at="saved"),
+        Stop(32, saved=True),
+        Kill(36, at="reduced"),
+        MIGRATION,
+    )
 
 
 def test_checkout_that_loads_its_own_checkpoint_recovers_exactly(tmp_path):
@@ -74,11 +83,3 @@ def test_checkout_that_loads_its_own_checkpoint_recovers_exactly(tmp_path):
 
 def test_expert_parallelism_recovers_exactly(tmp_path):
     check_exact_recoveries(tmp_path, titan(EXPERTS, 40), Kill(21, ranks=(0,)), Kill(at="reduced"))
-
-
-def test_llama_resumes_from_a_checkpoint(tmp_path):
-    check_resume(tmp_path, titan(LLAMA, 45))
-
-
-def test_llama_migrates_without_repeating_a_step(tmp_path):
-    assert_every_segment_ran_once(check(tmp_path, titan(LLAMA, 60), [command("migrate", "--rank", "1")]))

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from tests.transparent.harness import JobDescription, Kill, check, run_baseline, run_protected
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 SCRIPTS = Path(__file__).parent / "scripts"
 MODES = ("transparent", "model_aware")
@@ -14,15 +14,13 @@ MODES = ("transparent", "model_aware")
 
 def describe(mode, layout="ddp", backend="gloo", **options):
     ranks = 3 if layout == "sends" else 2
-    return JobDescription(
-        SCRIPTS / f"{mode}.py", [layout, backend], ranks=ranks, baseline="torchrun", **options
-    )
+    return JobDescription(SCRIPTS / f"{mode}.py", [layout, backend], ranks=ranks, **options)
 
 
 def assert_recovers(folder, mode, layout, backend, **variables):
     """Kill rank 1 and then rank 0, and assert exact recoveries that end with torchrun's weights."""
     if mode == "transparent":
-        job = describe(mode, layout, backend, options=DRILLS, environment=variables)
+        job = describe(mode, layout, backend, environment=variables)
         outcome = check(folder, job, [Drills(step=4), Kill(20), Kill(25, ranks=(0,))])
     else:
         faults = json.dumps(["rank=1,step=5,at=backward", "rank=0,step=12,at=after_gate"])

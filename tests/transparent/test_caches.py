@@ -14,7 +14,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 SPARE_NODES = ("node2", "node3")
 
@@ -57,7 +57,7 @@ def test_a_replacement_adds_nothing_to_the_caches_of_a_spare_node(tmp_path, sand
         before.update({node: entries(homes / node) for node in SPARE_NODES})
 
     plan = [Drills(count=3), Call(0, list_caches, pace_s=60), Kill(node=True)]
-    outcome = run_protected(tmp_path, dataclasses.replace(job, nodes=2, spares=2, options=DRILLS), plan)
+    outcome = run_protected(tmp_path, dataclasses.replace(job, nodes=2, spares=2), plan)
 
     assert_equivalent(baseline, outcome)
     for node in SPARE_NODES:

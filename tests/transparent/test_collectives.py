@@ -20,7 +20,7 @@ def test_collectives_anywhere_survive_kills(tmp_path: Path) -> None:
         Kill(11, ranks=(2,), at="reduced"),
         Kill(14, ranks=(0,), at="destroyed"),
     ]
-    check(tmp_path, JobDescription("collectives.py", ["14"], ranks=3, spares=2, baseline="torchrun"), kills)
+    check(tmp_path, JobDescription("collectives.py", ["14"], ranks=3, spares=2), kills)
 
 
 @pytest.mark.parametrize("layout", ["hsdp", "tp"])

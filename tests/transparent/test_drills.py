@@ -1,4 +1,4 @@
-"""Every example and every script of these tests passes several drills in a row."""
+"""Every example and every script of these tests is drilled: here, several times in a row."""
 
 from __future__ import annotations
 
@@ -11,25 +11,18 @@ from tests.transparent.harness import JobDescription, run_protected
 from tests.transparent.harness.drills import BACK_TO_BACK, Drills, drill_results
 from tests.transparent.harness.job import SCRIPTS
 from tests.transparent.test_data import STREAM_INPUTS
-from tests.transparent.test_examples import EXAMPLES, tiny_model  # noqa: F401
+from tests.transparent.test_examples import EXAMPLES
 from tests.transparent.test_files import OWN_FILES
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
 
 COUNT = 3
-TOO_SHORT_FOR_A_THIRD = ("lightning_sharded.py", "trl_grpo.py", "trl_sft.py")
 MIRROR = ("--redundancy", "mirror")
 JOBS = [
-    JobDescription(EXAMPLES / "plain.py"),
-    JobDescription(EXAMPLES / "lightning_trainer.py", preload=LIGHTNING),
-    JobDescription(EXAMPLES / "hf_trainer.py", preload=LIBRARIES),
-    JobDescription("accelerate_loop.py", preload=LIBRARIES),
     JobDescription("appending.py"),
     JobDescription("epochs.py", ["--workers", "2"]),
     JobDescription("gan.py"),
     JobDescription("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES),
     JobDescription("late_settings.py", options=MIRROR),
-    JobDescription("lightning_fabric.py", preload=LIGHTNING),
-    JobDescription("lightning_sharded.py", preload=LIGHTNING, options=MIRROR),
     JobDescription("lightning_trainer.py", ["--workers"], preload=LIGHTNING),
     JobDescription("mesh_only.py", options=MIRROR),
     JobDescription("months.py", ["ddp", "--steps", "40"]),
@@ -41,36 +34,42 @@ JOBS = [
     JobDescription("saving.py", options=MIRROR),
     JobDescription("several_optimizers.py"),
     JobDescription("sharded.py", ["hsdp", "20"], ranks=4),
-    JobDescription("shared_setup.py", ["40", "8"]),
     JobDescription("small.py"),
     JobDescription("sparse_embeddings.py", ["replicated"]),
     JobDescription("streams.py", inputs=STREAM_INPUTS, preload=LIBRARIES),
     JobDescription("tracked.py", ["plain"], environment=WANDB_OFFLINE),
     JobDescription("tries_to_resume.py"),
     JobDescription("rotating.py"),
-    JobDescription("trl_grpo.py", preload=LIBRARIES),
-    JobDescription("trl_sft.py", preload=LIBRARIES),
     JobDescription("unreplicated.py", ["pipeline", "20"], ranks=4, options=MIRROR),
     JobDescription("weight_writes.py"),
 ]
 NOT_DRILLED_HERE = {
+    "accelerate_loop.py": "drilled in test_libraries.py",
     "arrow_readers.py": "drilled in test_data.py",
     "cached.py": "drilled in test_caches.py",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "drill_results.py": "fails its drills on purpose",
     "example-gpt.py": "a plain DDP loop like the other examples; the demo's tests kill it",
+    "example-hf_trainer.py": "drilled in test_examples.py",
+    "example-lightning_trainer.py": "drilled in test_examples.py",
+    "example-plain.py": "drilled in test_examples.py",
     "helper_threads.py": "drilled in test_heap.py",
     "hidden_state.py": "drilled in test_heap.py",
     "imports_init.py": "uses model-aware mode",
     "launched.py": "drilled in test_launchers.py",
     "library_state.py": "drilled in test_verification.py",
+    "lightning_fabric.py": "drilled in test_libraries.py",
+    "lightning_sharded.py": "drilled in test_libraries.py",
     "marks.py": "a module",
     "plots.py": "drilled in test_plots.py",
     "rank_changes.py": "drilled in test_rank_changes.py",
     "representations.py": "drilled in test_verification.py",
+    "shared_setup.py": "drilled in test_setup_results.py",
     "stuck.py": "hangs on purpose",
     "tiny_lm.py": "a module",
+    "trl_grpo.py": "drilled in test_libraries.py",
+    "trl_sft.py": "drilled in test_libraries.py",
     "uneven.py": "unprotected on purpose",
 }
 
@@ -88,15 +87,11 @@ def test_every_script_is_drilled_or_has_a_reason_not_to_be():
 
 
 @pytest.mark.parametrize("job", JOBS, ids=name_of)
-def test_script_passes_drills_in_a_row(tmp_path, request, job):
-    if job.script == EXAMPLES / "hf_trainer.py":
-        folder = request.getfixturevalue("tiny_model")
-        job = dataclasses.replace(job, arguments=["--model", str(folder), "--text", str(folder / "text")])
+def test_script_passes_drills_in_a_row(tmp_path, job):
     folders = dict.fromkeys(("HOME", "HF_HOME", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR"), str(tmp_path))
     environment = {**folders, **job.environment}
     job = dataclasses.replace(job, options=(*job.options, *BACK_TO_BACK), environment=environment)
-    count = COUNT - (job.script in TOO_SHORT_FOR_A_THIRD)
-    outcome = run_protected(tmp_path / "job", job, [Drills(count=count, stop=True)])
+    outcome = run_protected(tmp_path / "job", job, [Drills(count=COUNT, stop=True)])
 
     results = [note.get("detail", note["result"]) for note in drill_results(outcome.run_dir)]
-    assert len(results) >= count and set(results) == {"passed"}, outcome.describe()
+    assert len(results) >= COUNT and set(results) == {"passed"}, outcome.describe()

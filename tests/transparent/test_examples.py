@@ -1,4 +1,4 @@
-"""The unmodified examples survive a kill."""
+"""The unmodified examples pass their drills and survive a kill."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.transparent.harness import JobDescription, Kill, check
+from tests.transparent.harness.drills import Drills
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING, TIMINGS
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "transparent"
@@ -24,15 +25,19 @@ def tiny_model(tmp_path_factory):
 
 
 def test_plain_example(tmp_path):
-    check(tmp_path, JobDescription(EXAMPLES / "plain.py", ["--epochs", "2"]), [Kill(9, ranks=(0,))])
+    check(
+        tmp_path,
+        JobDescription(EXAMPLES / "plain.py", ["--epochs", "2"], preload=None),
+        [Drills(), Kill(9, ranks=(0,))],
+    )
 
 
 def test_trainer_example(tmp_path, tiny_model):
-    arguments = ["--model", str(tiny_model), "--text", str(tiny_model / "text"), "--steps", "8"]
+    arguments = ["--model", str(tiny_model), "--text", str(tiny_model / "text"), "--steps", "16"]
     check(
         tmp_path,
         JobDescription(EXAMPLES / "hf_trainer.py", arguments, preload=LIBRARIES, volatile=TIMINGS),
-        [Kill(3)],
+        [Drills(), Kill(3)],
     )
 
 
@@ -44,4 +49,4 @@ def test_lightning_example(tmp_path):
         ignored=["*tfevents*"],
         volatile=["*.ckpt"],  # each holds its own absolute path
     )
-    check(tmp_path, job, [Kill(9, ranks=(0,))])
+    check(tmp_path, job, [Drills(), Kill(9, ranks=(0,))])

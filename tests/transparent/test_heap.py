@@ -1,7 +1,7 @@
 """State that only a copy of the heap can carry over: autograd graphs, moving variables, large lists and open files."""
 
 from tests.transparent.harness import JobDescription, Kill, check
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 
 def test_graph_that_spans_a_commit_point(tmp_path):
@@ -13,12 +13,14 @@ def test_graph_that_spans_a_commit_point(tmp_path):
 
 def test_hooks_and_defaults_that_change_after_the_drills(tmp_path):
     plan = [Drills(), Kill(18), Kill(26, ranks=(0,))]
-    outcome = check(tmp_path, JobDescription("hidden_state.py", options=DRILLS), plan)
+    outcome = check(tmp_path, JobDescription("hidden_state.py"), plan)
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()
 
 
 def test_an_object_that_is_captured_in_part_is_named_before_and_after_a_failure(tmp_path):
-    outcome = check(tmp_path, JobDescription("hidden_state.py", ["omit"]), [Kill(18)])
+    outcome = check(
+        tmp_path, JobDescription("hidden_state.py", ["omit"], unverified="its digest is left out"), [Kill(18)]
+    )
     assert "logger: its digest is left out" in outcome.incidents[0]["unverified"], outcome.describe()
     assert "logger: its digest is left out" in outcome.console.partition("SIGKILL")[0]
 
@@ -29,5 +31,5 @@ def test_a_late_setting_of_fsdp_and_a_kept_future(tmp_path):
 
 def test_idle_threads_continue_with_their_variables(tmp_path):
     plan = [Drills(), Kill(16), Kill(23, ranks=(0,))]
-    outcome = check(tmp_path, JobDescription("helper_threads.py", options=DRILLS), plan)
+    outcome = check(tmp_path, JobDescription("helper_threads.py"), plan)
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()

@@ -49,7 +49,13 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 
 
 def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, baseline: Outcome) -> None:
-    job = JobDescription("small.py", nodes=2, volatile=["results/*"])
+    job = JobDescription(
+        "small.py",
+        nodes=2,
+        volatile=["results/*"],
+        options=("--drill-interval", "0"),
+        unverified="drills are turned off",
+    )
     seen = []
 
     def read_status(run_dir: Path) -> None:

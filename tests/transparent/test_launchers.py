@@ -19,7 +19,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills, drill_results
+from tests.transparent.harness.drills import Drills, drill_results
 from tests.transparent.harness.launch import ROOT
 from tests.transparent.test_libraries import LIGHTNING
 
@@ -95,7 +95,7 @@ def test_accelerate_launch(tmp_path):
     ],
 )
 def test_rank_that_is_an_argument_reaches_drills_and_replacements(tmp_path, launcher, arguments):
-    outcome = check(tmp_path, launched(launcher, arguments=arguments, options=DRILLS), [Drills(), *KILLS])
+    outcome = check(tmp_path, launched(launcher, arguments=arguments), [Drills(), *KILLS])
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
 
 

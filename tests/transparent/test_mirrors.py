@@ -20,7 +20,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
 # The collective log is complete early in a step, and trimmed at its end.
@@ -49,7 +49,7 @@ def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsd
         Kill(at=RESTORE),
         Kill(24, ranks=(1,), at="after the loop"),
     ]
-    job = dataclasses.replace(FSDP, spares=2, options=(*MIRROR, *DRILLS))
+    job = dataclasses.replace(FSDP, spares=2, options=MIRROR)
     outcome = run_protected(tmp_path, job, plan)
     assert_equivalent(fsdp_baseline, outcome)
     assert rebuilt_ranks(outcome) == [[0, 1], [0, 1], [1]]
@@ -109,7 +109,7 @@ def test_zero_is_rebuilt_with_and_without_a_survivor(tmp_path: Path) -> None:
 
 
 def test_pipeline_of_tensor_parallel_stages_is_rebuilt(tmp_path: Path) -> None:
-    job = JobDescription("unreplicated.py", ["pipeline", "6"], ranks=4, options=MIRROR, baseline="torchrun")
+    job = JobDescription("unreplicated.py", ["pipeline", "6"], ranks=4, options=MIRROR)
     assert rebuilt_ranks(check(tmp_path, job, [Kill(3, ranks=(0,))])) == [[0]]
 
 

@@ -5,16 +5,14 @@ import pytest
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import JobDescription, Kill, check, run_protected
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
 def test_changes_to_large_data_hooks_settings_and_sizes_are_recovered_exactly(tmp_path):
     plan = [Drills(), Kill(15), Kill(19)]
-    outcome = check(
-        tmp_path, JobDescription("rank_changes.py", options=DRILLS, preload=("torch._dynamo",)), plan
-    )
+    outcome = check(tmp_path, JobDescription("rank_changes.py", preload=("torch._dynamo",)), plan)
 
     for incident in outcome.incidents:
         assert incident["bit_exact"], incident

@@ -16,13 +16,13 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, Drills
+from tests.transparent.harness.drills import Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
 def test_large_setup_results_survive_drills_kills_and_a_checkpoint(tmp_path: Path) -> None:
-    options = ("--checkpoint-every", "20steps", *DRILLS)
+    options = ("--checkpoint-every", "20steps")
     job = JobDescription(
         "shared_setup.py", ["128", "24"], options=options, checkpoints=tmp_path / "checkpoints"
     )

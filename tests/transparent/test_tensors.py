@@ -54,7 +54,7 @@ def test_corrupted_replica_is_outvoted_and_rebuilt(tmp_path: Path) -> None:
 
 def keepstep(folder: Path, *words: str | Path) -> dict:
     command = [sys.executable, "-m", "keepstep", *map(str, words)]
-    environment = os.environ | {"KEEPSTEP_DRILL_INTERVAL": "0", "OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
@@ -65,6 +65,7 @@ def test_prove_injects_faults_into_an_unmodified_script(tmp_path: Path) -> None:
     options = [word for fault in faults for word in ("--kill", fault)]
     proof = keepstep(tmp_path, "prove", "--json", "--ranks", "2", *options, SMALL_SCRIPT)
     assert (proof["identical"], proof["steps"], len(proof["incidents"])) == (True, 14, 2)
+    assert proof["equals_torchrun"]
 
 
 def test_replicas_describes_an_unmodified_script(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from keepstep.client.job import status_of
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import Call, JobDescription, Kill, check, run_protected
-from tests.transparent.harness.drills import BACK_TO_BACK, DRILLS, Drills, drill_results, hold_for_drill
+from tests.transparent.harness.drills import BACK_TO_BACK, Drills, drill_results, hold_for_drill
 
 README = Path(__file__).parents[2] / "README.md"
-STRICT = (*DRILLS, "--require-protection")
+STRICT = ("--require-protection",)
 
 
 def results(outcome):
@@ -23,15 +23,19 @@ def test_the_quick_start_becomes_verified_and_recovers_as_bit_exact(tmp_path):
     shortened = source.replace("range(50)", "range(1)")
     assert shortened != source
     (tmp_path / "train.py").write_text(shortened)
-    outcome = check(tmp_path, JobDescription(tmp_path / "train.py", options=DRILLS), [Drills(), Kill()])
+    outcome = check(
+        tmp_path, JobDescription(tmp_path / "train.py", options=("--tee", "3")), [Drills(), Kill()]
+    )
 
     assert results(outcome) == [(0, "passed"), (1, "passed")], outcome.describe()
     assert outcome.incidents[0]["bit_exact"], outcome.describe()
+    printed = re.findall(r"\[rank (\d) \| worker (\d) \| gen 1\] the last loss is \d", outcome.console)
+    assert set(printed) == {("0", "0"), ("1", "2")}, outcome.console
 
 
 def test_library_state_is_adopted_and_recoveries_are_verified_after_the_drills(tmp_path):
     plan = [hold_for_drill(6), Kill(ranks=(0,)), Drills(12), Kill(ranks=(1,))]
-    outcome = check(tmp_path, JobDescription("library_state.py", options=DRILLS), plan)
+    outcome = check(tmp_path, JobDescription("library_state.py"), plan)
 
     during_drill, after_drills = outcome.incidents
     assert not during_drill["bit_exact"]
@@ -79,7 +83,7 @@ def test_a_rank_that_cannot_be_restored_turns_protection_off_and_others_are_stil
         Call(0, lambda run_dir: seen.append(status_of(RunDirectory(run_dir)))),
         Kill(ranks=(0,)),
     ]
-    outcome = run_protected(tmp_path, JobDescription("drill_results.py", ["unseeded"], options=DRILLS), plan)
+    outcome = run_protected(tmp_path, JobDescription("drill_results.py", ["unseeded"]), plan)
 
     assert results(outcome)[:2] == [(0, "passed"), (1, "cannot_restore")], outcome.describe()
     assert not seen[0]["protection"]["on"] and "cannot restore rank 1" in seen[0]["protection"]["reason"]

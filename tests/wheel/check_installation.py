@@ -64,6 +64,9 @@ def test_quick_start_survives_a_kill(
     assert sorted([shown, replaced]) == torchrun_losses
     [incident] = json.loads(installed.run("keepstep incidents --run quick --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0)
+    status = installed.run("keepstep status quick")
+    assert f"finished  step {STEPS}  generation 1\n" in status and "finished after" in status
+    assert "SIGKILL" in installed.run("keepstep incidents show 1 --run quick")
 
 
 def test_model_aware_script_survives_a_kill(newest: Installation, baseline: dict[Any, float]) -> None:

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
 
 STEPS, STAGE_STEPS = 100, 15
 SCRIPT = (str(Path(__file__).parents[1] / "scripts" / "plain_fsdp.py"), str(STEPS))
+GRADIENT_BYTES = 4 * 2 * (256 * 256 + 256)  # of the script's whole model
 RAILS = {"NCCL_SOCKET_IFNAME": "^mgmt,lo"}
 Baseline = Callable[[int], list[str]]
 
@@ -58,7 +59,7 @@ def training(
 ) -> Iterator[ContainerJob]:
     """Yield a job with ranks on node0 and node1 that waits for data after its first steps."""
     permit(folder, STAGE_STEPS)
-    arguments = ("--nnodes", "2", "--drill-interval", "0", *options, *SCRIPT)
+    arguments = ("--nnodes", "2", *options, *SCRIPT)
     with rail_fabric_or_skip([f"node{rank}" for rank in range(hosts)], leaves=1, spines=0) as net:
         limit_management(net)
         with ContainerJob(net, folder, arguments, environment) as job:
@@ -88,12 +89,26 @@ def assert_ends_like(job: ContainerJob, expected: list[str]) -> None:
     assert not any(generation["fresh"] for generation in job.ledger("generation")[1:]), job.last_output()
 
 
+def assert_next_steps_use_the_rail(job: ContainerJob) -> None:
+    """Check the traffic of healthy steps. That of a whole job would mostly measure how long it has waited."""
+    before = {node: job.net.sent_bytes(node) for node in set(job.nodes_of_ranks())}
+    with while_training(job):
+        pass
+    mirror_bytes = STAGE_STEPS * GRADIENT_BYTES / len(before)
+    for node, earlier in before.items():
+        sent = {name: count - earlier[name] for name, count in job.net.sent_bytes(node).items()}
+        assert sent["rail0"] > 10 * sent["mgmt0"], (node, sent)
+        assert sent["rail0"] > mirror_bytes > 2 * sent["mgmt0"], (node, sent)
+
+
 def test_job_survives_the_loss_of_a_worker_a_rail_and_the_controllers_node(
     tmp_path: Path, baseline: Baseline
 ) -> None:
     options = ("--nproc-per-node", "2", "--takeover-timeout", "5", "--record-ack", "10s", "--net-monitor")
     with training(tmp_path, 4, *options) as job:
         net = job.net
+        assert_next_steps_use_the_rail(job)
+
         with while_training(job):
             job.kill_rank(3)
         job.until(lambda: job.ledger("incident_closed"), "the recovery")
@@ -111,6 +126,7 @@ def test_job_survives_the_loss_of_a_worker_a_rail_and_the_controllers_node(
             job.kill("node0")
             job.follow_failover()
         assert f"//{net.hosts[job.leader]}:" in job.run_dir.address().url
+        assert_next_steps_use_the_rail(job)
         assert_ends_like(job, baseline(4))
         assert len(job.ledger("incident_closed")) == 3, job.last_output()
         for node in net.hosts:

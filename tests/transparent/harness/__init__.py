@@ -19,7 +19,7 @@ from tests.transparent.harness.plan import (
     Stop,
     random_kills,
 )
-from tests.transparent.harness.runs import run_baseline, run_protected
+from tests.transparent.harness.runs import run_baseline, run_protected, shared_baseline
 
 __all__ = [
     "CATCH_UP",
@@ -38,4 +38,5 @@ __all__ = [
     "random_kills",
     "run_baseline",
     "run_protected",
+    "shared_baseline",
 ]

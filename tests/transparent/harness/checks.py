@@ -9,14 +9,16 @@ from pathlib import Path
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.outcome import Announcement, Outcome
 from tests.transparent.harness.plan import EXIT, OF_REPLACEMENT, STEP, Call, Kill
-from tests.transparent.harness.runs import run_baseline, run_protected
+from tests.transparent.harness.runs import run_protected, shared_baseline
 
 SHOWN_BYTES = 200
+# A short job can fail before its first checks have run.
+CHECKS_PENDING = ("no drill has passed yet", "no census has passed on every rank yet")
 
 
 def check(folder: Path, job: JobDescription, plan: Sequence[Kill | Call] = (), *, seed: int = 0) -> Outcome:
     """Run the baseline and then the plan, assert that they are equivalent, and return the second run."""
-    baseline = run_baseline(folder / "baseline", job)
+    baseline = shared_baseline(folder / "baseline", job)
     outcome = run_protected(folder / "protected", job, plan, seed=seed)
     assert_equivalent(baseline, outcome)
     return outcome
@@ -34,7 +36,8 @@ def assert_equivalent(baseline: Outcome, outcome: Outcome) -> None:
             *(f"{process} outlived the job" for process in outcome.leftovers),
             *_weight_differences(baseline, outcome),
             *_file_differences(baseline, outcome),
-            *_recovery_faults(outcome),
+            *recovery_faults(outcome),
+            *_false_alarms(outcome),
         ]
     if found:
         raise AssertionError("\n".join([*found, outcome.describe(), "--- in short", *found]))
@@ -47,6 +50,7 @@ def assert_continues(baseline: Outcome, *runs: Outcome, calls_per_step: int = 1)
     for run in runs:
         found += [f"{run.folder.name} ended before {entry}" for entry in run.pending]
         found += [f"{process} outlived {run.folder.name}" for process in run.leftovers]
+        found += _false_alarms(run)
     for rank in range(baseline.job.ranks):
         expected = baseline.weights(rank, STEP)
         seen = {(one.step, one.weights) for run in runs for one in run.announcements if _is_step(one, rank)}
@@ -91,7 +95,7 @@ def _file_differences(baseline: Outcome, outcome: Outcome) -> Iterator[str]:
                 break
 
 
-def _recovery_faults(outcome: Outcome) -> Iterator[str]:
+def recovery_faults(outcome: Outcome) -> Iterator[str]:
     for rank in range(outcome.job.ranks):
         steps = [one.step for one in outcome.announcements if one.rank == rank and one.place == STEP]
         if back := [pair for pair in pairwise(steps) if pair[1] < pair[0]]:
@@ -100,8 +104,6 @@ def _recovery_faults(outcome: Outcome) -> Iterator[str]:
     for one in incidents:
         if one["state"] != "closed" or one["steps_lost"] or one["resolution"] == "rollback":
             yield f"incident {one['number']} is {one['state']}: {one['resolution']}, {one['steps_lost']} steps lost"
-        if "the restored state differs" in one.get("inexact_reason", ""):
-            yield f"incident {one['number']}: {one['inexact_reason']}"
         if not {victim["worker"] for victim in one["victims"]} & _killed(outcome):
             yield f"no kill explains incident {one['number']}: {one['reason']}"
     # The death of a replacement may join the open incident, and simultaneous deaths may be noticed separately.
@@ -112,6 +114,25 @@ def _recovery_faults(outcome: Outcome) -> Iterator[str]:
     for victim in (victim for one in incidents for victim in one["victims"]):
         if victim["worker"] not in _killed(outcome) and victim["cause"] != "restart":
             yield f"worker {victim['worker']} failed without being killed: {victim['reason']}"
+
+
+def _false_alarms(outcome: Outcome) -> Iterator[str]:
+    """Yield Keepstep's unexpected doubts about a run that equals its baseline."""
+    reasons = [
+        f"the {note['check']} at step {note.get('step')} failed: {note['detail']}"
+        for note in outcome.ledger("note")
+        if note.get("check") in ("census", "drill") and note["outcome"] == "failed"
+    ]
+    for incident in outcome.incidents:
+        reason = incident.get("inexact_reason") or incident.get("unverified")
+        follows_drills = (
+            outcome.incidents_before_drills is not None
+            and incident["number"] > outcome.incidents_before_drills
+        )
+        if reason and (follows_drills or not reason.startswith(CHECKS_PENDING)):
+            reasons.append(f"incident {incident['number']} is not labelled bit-exact: {reason}")
+    expected = outcome.job.unverified
+    yield from (reason for reason in reasons if expected is None or expected not in reason)
 
 
 def _killed(outcome: Outcome) -> set[int]:

@@ -16,7 +16,6 @@ from keepstep.ledger.store import LedgerReader
 from tests.support.waiting import wait_until
 from tests.transparent.harness.plan import Call
 
-DRILLS = ("--drill-interval", "3600")
 BACK_TO_BACK = ("--drill-interval", "0.01")
 WAIT_S = 110.0
 STEPS_PER_DRILL = 3

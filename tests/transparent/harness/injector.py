@@ -91,6 +91,7 @@ class Injector:
         elif isinstance(entry, Drills):
             if seen.rank == 0 and seen.place in (STEP, EXIT) and entry.hold(self._launch.run_dir, seen.step):
                 del self._plan[0]
+                self._outcome.incidents_before_drills = len(self._outcome.incidents)
                 if entry.stop:
                     self._launch.send_signal(signal.SIGTERM, launcher_only=True)
         elif isinstance(entry, Call):

@@ -28,8 +28,8 @@ class JobDescription:
         ignored: Patterns of output files that are not compared at all.
         unprivileged: Whether to run as an ordinary user, who must be able to enter the folder. Needs `preload=None`.
         checkpoints: The job's --checkpoint-dir. A baseline has none.
-        baseline: "torchrun", or "keepstep" for a run without kills. By default torchrun is used for up to two
-            ranks. With more, the order of a reduction's additions differs between the two.
+        unverified: Part of the reason for which the job is expected to be unverified. Otherwise, every census and
+            drill must pass.
     """
 
     script: str | Path
@@ -47,7 +47,7 @@ class JobDescription:
     ignored: Sequence[str] = ()
     unprivileged: bool = False
     checkpoints: Path | None = None
-    baseline: str | None = None
+    unverified: str | None = None
     timeout_s: float = 240.0
 
     @property

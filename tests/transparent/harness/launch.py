@@ -61,10 +61,9 @@ class Launch:
     def start_keepstep(self) -> None:
         job = self.job
         per_node = job.ranks // job.nodes
-        common = ("--job", self.name, "--max-restarts", "1000")
+        common = ("--job", self.name)
         if not job.launcher:
             common += ("--nproc-per-node", str(per_node))
-        common += ("--drill-interval", "0")
         if job.checkpoints is not None:
             common += ("--checkpoint-dir", str(job.checkpoints))
         if job.nodes == 1:

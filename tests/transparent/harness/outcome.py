@@ -50,6 +50,7 @@ class Outcome:
         announcements: Those from outside the sandbox, oldest first.
         pending: The entries of the plan that did not happen.
         leftovers: Processes that outlived the job.
+        incidents_before_drills: How many incidents preceded the end of the plan's `Drills`, if it had any.
     """
 
     job: JobDescription
@@ -59,6 +60,7 @@ class Outcome:
     kills: list[SentKill] = field(default_factory=list)
     pending: list[Kill | Call | Stop] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
+    incidents_before_drills: int | None = None
 
     @property
     def outputs(self) -> Path:

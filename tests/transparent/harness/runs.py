@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import os
 import select
 import socket
 import time
@@ -22,14 +23,25 @@ POLL_S = 0.1
 MESSAGE_BYTES = 4096
 MESSAGE_TIMEOUT_S = 30.0
 
+# Each test process has its own baselines, because its jobs share the hash seed of its prefork servers.
+_baselines: dict[str, Outcome] = {}
+
 
 def run_baseline(folder: Path, job: JobDescription) -> Outcome:
-    """Run the job without kills in `folder`, and assert that it succeeds. See `JobDescription.baseline`."""
-    launcher = job.baseline or ("torchrun" if job.ranks <= 2 else "keepstep")
-    start = {"torchrun": Launch.start_torchrun, "keepstep": Launch.start_keepstep}[launcher]
-    outcome = _run(folder, dataclasses.replace(job, checkpoints=None), start, (), 0)
+    """Run the job without Keepstep in `folder`, and assert that it succeeds."""
+    outcome = _run(folder, dataclasses.replace(job, checkpoints=None), Launch.start_torchrun, (), 0)
     assert outcome.exit_code == 0, f"the baseline failed\n{outcome.describe()}"
     return outcome
+
+
+def shared_baseline(folder: Path, job: JobDescription) -> Outcome:
+    """Like `run_baseline`, but reuse an earlier test's run of the same training. Do not change its files."""
+    without_keepstep = dataclasses.replace(job, spares=0, nodes=1, options=(), checkpoints=None)
+    variables = {name: value for name, value in os.environ.items() if name != "PYTEST_CURRENT_TEST"}
+    key = repr((without_keepstep, sorted(variables.items())))
+    if key not in _baselines:
+        _baselines[key] = run_baseline(folder, job)
+    return _baselines[key]
 
 
 def run_protected(

@@ -23,7 +23,7 @@ def main():
         model, optimizer, scheduler, loader(88, shuffle=True), loader(30)
     )
     accuracies = []
-    for epoch in range(3):
+    for epoch in range(5):
         model.train()
         for points, labels in training:
             with accelerator.accumulate(model):

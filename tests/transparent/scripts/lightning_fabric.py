@@ -14,7 +14,7 @@ def train(fabric):
     model, optimizer = fabric.setup(model, torch.optim.AdamW(model.parameters(), lr=0.01))
     loader = fabric.setup_dataloaders(loader)
     losses = []
-    for _ in range(3):
+    for _ in range(5):
         for inputs, targets in loader:
             optimizer.zero_grad()
             loss = nn.functional.mse_loss(model(inputs), targets)

@@ -33,7 +33,7 @@ trainer = lightning.Trainer(
     accelerator="cpu",
     devices=2,
     strategy=ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1),
-    max_epochs=2,
+    max_epochs=4,
     logger=False,
     enable_checkpointing=False,
 )
