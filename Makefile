@@ -1,16 +1,21 @@
 # Development commands. Run `make` to list them.
 PYTHON ?= python3
+# The interpreter of all environments but those of the wheel lane.
+VENV_PYTHON ?= $(PYTHON)
 VENV := .venv
+CONSTRAINTS := constraints.txt
 RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
 DEMO_STAMP := $(VENV)/.keepstep-demo-installed
-INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-compile -c constraints.txt
+INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-compile -c $(CONSTRAINTS)
 TEST_FLAGS ?=
 DEMO_FLAGS ?=
 SOAK_KILLS ?= 50
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
 CUDA_VENV ?= build/venv-cuda
+# Tests cannot share real GPUs.
+CUDA_PROCESSES ?= $(if $(shell command -v nvidia-smi),0,2)
 LEGACY_CUDA_VENV ?= build/venv-cuda-legacy
 # What depends on PyTorch's earlier NCCL backend.
 LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_stub_nccl.py::test_blocking_and_errors \
@@ -19,7 +24,7 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_stub_nccl.py::test_b
 	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
 # The unit tests of code that differs between PyTorch releases.
 TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_assumed \
-	tests/unit/model_aware/parallel/test_resets.py \
+	tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/parallel/test_pipelines.py \
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
@@ -38,18 +43,26 @@ KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard
 
-# After `make test`, `make test-all` runs the first lanes in one pytest session, to share imports and baseline runs. The
-# background lanes run one test at a time and often wait, so they overlap with the second lanes.
-# tests/support/lanes.py says which tests each lane has.
-FIRST_LANES := slow recovery cluster operations compat chaos
-SECOND_LANES := schedulers transparent stacks
-BACKGROUND_LANES := wheel cuda pythons
-# If `make test` takes longer in CI, the other lanes would not fit its time limit.
-SLOW_CI_S := 150
+# tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
+# the imports and baseline runs of one pytest session.
+PLAIN_LANES := slow recovery cluster operations compat chaos transparent schedulers
+# SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
+SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
+# The extended suite. Split a share that takes more than 25 minutes on two slow cores.
+SHARES := 1 2 3 4 5 6 7 8 9
+SHARE_1 := test-recovery test-compat
+SHARE_2 := test-cluster test-operations test-chaos
+SHARE_3 := test-transparent PART=1/2
+SHARE_4 := test-transparent PART=2/2
+SHARE_5 := test-stacks PART=1/2
+SHARE_6 := test-stacks PART=2/2
+SHARE_7 := test-cuda-newest
+SHARE_8 := test-cuda-legacy test-schedulers
+SHARE_9 := test-wheel test-pythons
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
-	  -m "not soak" -n $(3) --durations=15 --junitxml=$(JUNIT)/$(1).xml $(TEST_FLAGS)
+	  -m "not soak" -n $(3) --durations=15 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -60,15 +73,18 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda venv-cuda-legacy test-cuda-newest test-cuda-legacy pythons kubernetes demo demo-network test test-quick test-all test-first $(addprefix test-,$(FIRST_LANES) \
-	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench record-release clean
+.PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
+	soak fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
+	cuda-legacy pythons torch plain gate extended newest all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost (DEMO_FLAGS='--mode model-aware')"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
-	@echo "make test-all  make test and these lanes (about 70 minutes; durations in $(JUNIT)):"
+	@echo "make test-gate  the rest of the gate: slow unit tests, and the cases in docs/promises.md (root)"
+	@echo "make test-extended  all other tests, or with SHARE=n one of the shares $(SHARES)"
+	@echo "make test-all  all three (durations in $(JUNIT)). The same tests by lane:"
 	@echo "  make test-slow         slow unit tests, the simulator and the model check"
 	@echo "  make test-recovery     model-aware recovery, training features and checkpoints"
 	@echo "  make test-cluster      launchers, agents and several nodes"
@@ -82,6 +98,7 @@ help:
 	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
 	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
 	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
+	@echo "make test-newest  the gate's unmodified scripts with the newest PyTorch and libraries"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
@@ -95,7 +112,7 @@ venv: $(STAMP)
 $(RUN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	  echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
-	@$(PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
+	@$(VENV_PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
 	  echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }
 
 # Tests need every module compiled, or their first imports count against timeouts. Unlike pip, compileall uses all
@@ -121,55 +138,46 @@ test: test-quick
 test-quick: venv
 	$(call RUN_LANES,quick,quick,2)
 
-test-slow: venv
-	$(call RUN_LANES,slow,slow,3)
+$(PLAIN_LANES:%=test-%): test-%: venv
+	$(call RUN_LANES,$*,$*,3)
 
-test-recovery: venv
-	$(call RUN_LANES,recovery,recovery,3)
+test-plain: venv
+	$(call RUN_LANES,plain,$(PLAIN_LANES),3)
 
-test-cluster: venv
-	$(call RUN_LANES,cluster,cluster,3)
-
-test-operations: venv
-	$(call RUN_LANES,operations,operations,3)
-
-test-compat: venv
-	$(call RUN_LANES,compat,compat,2)
-
-test-chaos: venv
-	$(call RUN_LANES,chaos,chaos,3)
-
-test-schedulers: venv
-	$(call RUN_LANES,schedulers,schedulers,2)
-
-test-transparent: venv
-	$(call RUN_LANES,transparent,transparent,2)
+stacks: $(STACKS)/.installed
 
 $(STACKS)/.installed: Makefile | $(STAMP)
 	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) $(STACK_PACKAGES)
 	@touch $@
 
-test-stacks: venv $(STACKS)/.installed
+test-stacks: venv stacks
 	export DS_ACCELERATOR=cpu PYTHONPATH="$(abspath $(STACKS))" PATH="$(abspath $(STACKS))/bin:$$PATH"; \
 	$(call RUN_LANES,stacks,stacks,2)
 
-test-first: venv
-	$(call RUN_LANES,first,$(FIRST_LANES),3)
-
-# A lane that fails does not stop the others.
-test-all: venv
-	@rm -rf $(JUNIT) && mkdir -p $(JUNIT)
-	@status=0; began=$$(date +%s); \
-	$(MAKE) test || status=1; \
-	if [ -n "$$KEEPSTEP_TEST_CI" ] && [ $$(($$(date +%s) - began)) -gt $(SLOW_CI_S) ]; then \
-	  export KEEPSTEP_TEST_CI=slow; echo "== this machine is slow: omitting tests/support/not_in_slow_ci.txt"; fi; \
-	$(MAKE) test-first || status=1; \
-	$(MAKE) -k $(BACKGROUND_LANES:%=test-%) >build/background-lanes.log 2>&1 & background=$$!; \
-	$(MAKE) -k $(SECOND_LANES:%=test-%) || status=1; \
-	wait $$background || status=1; \
-	cat build/background-lanes.log; \
-	$(RUN)/python -m tests.support.durations $(JUNIT); \
+# The wheel lane runs one test at a time and often waits for downloads, so it overlaps with the lanes that run two.
+test-gate: venv
+	@status=0; log=$$(mktemp); \
+	$(MAKE) test-plain SUITE=gate || status=1; \
+	$(MAKE) test-wheel SUITE=gate >$$log 2>&1 & wheel=$$!; \
+	$(MAKE) -k test-stacks test-cuda SUITE=gate || status=1; \
+	wait $$wheel || status=1; \
+	cat $$log; rm $$log; \
 	exit $$status
+
+test-extended:
+	$(MAKE) -k $(addprefix test-share-,$(or $(SHARE),$(SHARES)))
+
+test-share-%:
+	$(if $(SHARE_$*),,$(error There is no share $*. Choose one of: $(SHARES)))
+	$(MAKE) -k $(SHARE_$*) SUITE=extended JUNIT=$(JUNIT)/share-$*
+
+# The gate's unmodified scripts, with the newest releases of PyTorch, the training libraries and all else.
+test-newest:
+	rm -rf build/venv-newest
+	$(MAKE) test-transparent SUITE=gate VENV=build/venv-newest CONSTRAINTS=/dev/null JUNIT=$(JUNIT)/newest
+
+test-all:
+	$(MAKE) -k test test-gate test-extended
 
 kubernetes:
 	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge $(KUBERNETES_PACKAGES)
@@ -181,18 +189,18 @@ retest: venv
 # --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv
 	WHEEL_PYTHON=$(PYTHON) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel \
-	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
+	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml $(SELECTION)
 
 venv-cuda:
-	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
+	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
 
 venv-cuda-legacy:
-	$(PYTHON) tests/torch_versions/make_venv.py $(LEGACY_CUDA_VENV) --requirements tests/cuda/requirements-legacy.txt
+	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(LEGACY_CUDA_VENV) --requirements tests/cuda/requirements-legacy.txt
 
 # Arguments: the name of the JUnit file, the environment, the tests. The first command builds the stub and compiles
 # PyTorch's modules, which would count against a test's timeout.
 RUN_CUDA = $(2)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp" && \
-	  $(2)/bin/python -m pytest $(3) --durations=5 --junitxml=$(JUNIT)/$(1).xml
+	  $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
 
 test-cuda: test-cuda-newest test-cuda-legacy
 
@@ -222,7 +230,7 @@ test-python-%: python-%
 
 test-torch:
 	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))
-	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
+	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
 	  tests/torch_versions/check_both_modes.py tests/torch_versions/check_recovery.py tests/unit/checkpoint \
 	  $(TORCH_UNIT_TESTS) tests/unit/model_aware/test_torch_compat.py

@@ -1,4 +1,4 @@
-"""Shared test setup: the Hypothesis profile, a clean environment, prefork servers, lanes and test ordering."""
+"""Shared test setup: the Hypothesis profile, a clean environment, prefork servers and test scheduling."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, settings
 
 from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
-from tests.support import lanes
-from tests.support.distribution import scheduler, sort_longest_first
+from tests.support.distribution import scheduler
 
+pytest.register_assert_rewrite("tests.transparent.harness.life_cycle")
 settings.register_profile(
     "keepstep", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -64,36 +64,6 @@ def prefork(session_dir: Path) -> Iterator[None]:
     """Fork jobs' processes from prefork servers. See tests/prefork."""
     with preforked(session_dir / "prefork"):
         yield
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--lane",
-        action="append",
-        choices=list(lanes.PATHS),
-        help="run only the tests of this lane (repeatable)",
-    )
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not import the files of other lanes."""
-    if (wanted := config.getoption("lane")) and collection_path.match("test_*.py"):
-        return not lanes.may_have_tests(str(collection_path.relative_to(config.rootpath)), wanted) or None
-    return None
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    wanted, selected, others = config.getoption("lane"), [], []
-    for item in items:
-        lane = lanes.lane_of(item.nodeid, (marker.name for marker in item.iter_markers()))
-        item.user_properties += [("lane", lane), ("nodeid", item.nodeid)]  # for tests/support/durations.py
-        ci = os.environ.get("KEEPSTEP_TEST_CI")
-        is_omitted = ci is not None and not lanes.runs_in_ci(item.nodeid, is_slow=ci == "slow")
-        (selected if (not wanted or lane in wanted) and not is_omitted else others).append(item)
-    config.hook.pytest_deselected(items=others)
-    items[:] = selected
-    sort_longest_first(items)
 
 
 def pytest_collection_finish() -> None:

@@ -11,6 +11,8 @@ from keepstep.core.job.machine import JobMachine
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.scenario import GPUS_PER_NODE, Scenario, generate_gpu_scenario
 
+pytestmark = pytest.mark.slow
+
 
 def run(scenario: Scenario, replace_unit: str = "auto") -> Cluster:
     cluster = Cluster(scenario)

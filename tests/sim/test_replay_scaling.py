@@ -17,6 +17,8 @@ from keepstep.sim.replay import replay
 from keepstep.sim.trace import TraceFailure
 from tests.support.work import LineCounter, lines_run
 
+pytestmark = pytest.mark.slow
+
 JOB = FleetConfig(ranks=8, spares=4, slots=4, replicas=4)
 MIXED = ("device", "process", "device", "link", "device", "hang", "device", "node")
 

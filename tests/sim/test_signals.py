@@ -22,6 +22,8 @@ from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation
 from keepstep.sim.scenario import generate_scenario
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 200
 # GPU lost, contained memory error, reset needed, application error, and three NVLink errors.
 CODES = (79, 94, 154, 13, 74, 74, 150)

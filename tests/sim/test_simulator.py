@@ -28,6 +28,7 @@ SEEDS, PARTS = 10_000, 3  # one part per `make test-slow` process; together they
 MUTANT_SEEDS = 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_invariants_hold_and_all_jobs_finish(part: int) -> None:
@@ -50,6 +51,7 @@ def test_regression_seeds(seed: int) -> None:
     assert not run_seed(seed).violation
 
 
+@pytest.mark.slow
 def test_planned_migrations_complete_without_recomputing_steps() -> None:
     """Run without faults, and with enough steps for every migration."""
     moved = 0
@@ -67,6 +69,7 @@ def test_planned_migrations_complete_without_recomputing_steps() -> None:
     assert moved > 40
 
 
+@pytest.mark.slow
 def test_mirrors_survive_any_one_fault_and_are_complete_again_afterwards() -> None:
     rebuilds = 0
     for seed, kind in itertools.product(range(12), ("kill", "suspect", "controller", *NODE_KINDS)):
@@ -195,6 +198,7 @@ class DoesNotReannounce(JobMachine):
         return actions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "finding"),
     [
@@ -221,6 +225,7 @@ def test_mutant_is_detected(mutant: type, finding: str) -> None:
     pytest.fail(f"{mutant.__name__} survived {MUTANT_SEEDS} seeds")
 
 
+@pytest.mark.slow
 def test_large_job_survives_twenty_times_the_published_failure_rate() -> None:
     result = FleetSimulation(FleetConfig(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
     assert result.failure_count > 20

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-SLOW_LIST = Path(__file__).with_name("slow.txt")  # written by durations.py
-NOT_IN_CI_LIST = Path(__file__).with_name("not_in_ci.txt")
-NOT_IN_SLOW_CI_LIST = Path(__file__).with_name("not_in_slow_ci.txt")
 SLOW_MARKERS = frozenset({"slow", "integration", "chaos"})
+UNIT_LANES = ("quick", "slow")  # all their tests are in the gate
 
 # The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
 PATHS = {
@@ -53,9 +50,7 @@ def lane_of(nodeid: str, markers: Iterable[str] = ()) -> str:
     if names.intersection(SMOKE):
         return "quick"
     lane = next(iter(lanes_of_path(path)), "slow")
-    return (
-        "slow" if lane == "quick" and (names & slow_tests() or SLOW_MARKERS.intersection(markers)) else lane
-    )
+    return "slow" if lane == "quick" and SLOW_MARKERS.intersection(markers) else lane
 
 
 def may_have_tests(path: str, lanes: Collection[str]) -> bool:
@@ -64,20 +59,3 @@ def may_have_tests(path: str, lanes: Collection[str]) -> bool:
     if any(nodeid.startswith(f"{path}::") for nodeid in SMOKE):
         possible.add("quick")
     return not possible.isdisjoint(lanes)
-
-
-def runs_in_ci(nodeid: str, *, is_slow: bool = False) -> bool:
-    """Return False for a test, or a test of a class, that CI omits. It omits more on a machine that `is_slow`."""
-    if is_slow and nodeid in listed(NOT_IN_SLOW_CI_LIST):
-        return False
-    return listed(NOT_IN_CI_LIST).isdisjoint((nodeid, nodeid.partition("[")[0].rpartition("::")[0]))
-
-
-def slow_tests() -> frozenset[str]:
-    """Return the files and functions that are slow without being marked."""
-    return listed(SLOW_LIST)
-
-
-@functools.cache
-def listed(path: Path) -> frozenset[str]:
-    return frozenset(line for line in path.read_text().splitlines() if not line.startswith("#"))

@@ -2,7 +2,7 @@
 
 KEEPSTEP_TEST_NEEDS lists the required Debian packages, `kubernetes` for its control plane, and
 `stored-checkpoints` for the Python and PyTorch that tests/compat was recorded with.
-`.ci/run` installs them and sets it.
+`.ci/setup` installs them and sets it.
 """
 
 from __future__ import annotations

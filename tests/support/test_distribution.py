@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 CONFTEST = "from tests.support.distribution import scheduler\n\ndef pytest_xdist_make_scheduler(config, log):\n    return scheduler(config, log)\n"
 LAST = "import os\n\ndef test_dies():\n    os.kill(os.getpid(), 9)\n\ndef test_behind_it():\n    pass\n"

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.fabric import Fabric, fabric_or_skip
 
+pytestmark = pytest.mark.slow
+
 PORTS = range(20000, 20048)
 PAYLOAD = bytes(64)
 

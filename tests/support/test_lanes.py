@@ -1,13 +1,18 @@
-"""Every test is in exactly one lane, and `make test-all` runs every lane once."""
+"""Every test is in exactly one lane, and the gate and the shares together run every lane."""
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
+import subprocess
+from collections import defaultdict
 
 import pytest
+import yaml
 
 from tests.support import lanes
-from tests.support.durations import Result, find_slow
+from tests.support.promises import read_proofs
 
 FILES = sorted(
     str(path.relative_to(lanes.ROOT))
@@ -21,25 +26,47 @@ def test_every_test_file_is_listed_by_one_lane() -> None:
     assert not wrong, "list these in PATHS of tests/support/lanes.py"
 
 
-def test_test_all_runs_every_lane_once() -> None:
-    makefile = (lanes.ROOT / "Makefile").read_text()
-    stages = re.findall(r"(?m)^(?:FIRST|SECOND|BACKGROUND)_LANES := (.*)$", makefile)
-    assert "$(MAKE) test ||" in makefile
-    assert sorted(["quick", *" ".join(stages).split()]) == sorted(lanes.PATHS)
+def parts_by_lane(*targets):
+    """Return the parts of each lane that make would run. CUDA's two environments count as one."""
+    plan = subprocess.check_output(
+        ["make", "--dry-run", *targets],
+        cwd=lanes.ROOT,
+        env={"PATH": os.environ["PATH"]},
+        text=True,
+        timeout=60,
+    )
+    found = defaultdict(set)
+    for command in re.findall(r"-m pytest (.*)", plan.replace("\\\n", "")):
+        by_path = {lanes.lane_of(word) for word in shlex.split(command)} & {"wheel", "cuda", "pythons"}
+        for lane in re.findall(r"--lane=(\w+)", command) or by_path:
+            found[lane].update(re.findall(r"--part=(\S+)", command) or ["1/1"])
+    return found
 
 
-@pytest.mark.parametrize(
-    "nodeid",
-    [*lanes.SMOKE, *sorted(lanes.listed(lanes.NOT_IN_CI_LIST) | lanes.listed(lanes.NOT_IN_SLOW_CI_LIST))],
-)
-def test_listed_test_exists(nodeid: str) -> None:
+def test_gate_runs_the_lane_of_every_promise() -> None:
+    needed = {*lanes.UNIT_LANES, *(lanes.lane_of(proof.nodeid) for proof in read_proofs(lanes.ROOT))}
+    assert parts_by_lane("test", "test-gate") == {lane: {"1/1"} for lane in needed}
+
+
+def test_nightly_shares_run_every_part_of_every_other_lane() -> None:
+    workflow = yaml.safe_load((lanes.ROOT / ".github/workflows/nightly.yml").read_text())
+    shares = workflow["jobs"]["extended"]["strategy"]["matrix"]["share"]
+    found = parts_by_lane("test-extended")
+    assert found == parts_by_lane("test-extended", f"SHARE={' '.join(map(str, shares))}")
+    assert found.keys() == lanes.PATHS.keys() - lanes.UNIT_LANES
+    for parts in found.values():
+        assert parts == {f"{number + 1}/{len(parts)}" for number in range(len(parts))}
+
+
+@pytest.mark.parametrize("nodeid", lanes.SMOKE)
+def test_smoke_test_exists(nodeid: str) -> None:
     path, _, name = nodeid.partition("::")
     source = (lanes.ROOT / path).read_text()
     assert not name or re.search(rf"(def|class) {name.partition('[')[0]}\b", source), "update its list"
 
 
 def test_a_lane_imports_the_file_of_each_of_its_tests() -> None:
-    for nodeid in (*lanes.SMOKE, *lanes.slow_tests(), *(f"{path}::test_any" for path in FILES)):
+    for nodeid in (*lanes.SMOKE, *(f"{path}::test_any" for path in FILES)):
         for markers in ((), ("slow",)):
             assert lanes.may_have_tests(nodeid.partition("::")[0], [lanes.lane_of(nodeid, markers)]), nodeid
 
@@ -48,10 +75,3 @@ def test_slow_marker_moves_only_quick_tests() -> None:
     assert lanes.lane_of("tests/unit/test_new.py::test_a[1]") == "quick"
     assert lanes.lane_of("tests/unit/test_new.py::test_a[1]", ["slow"]) == "slow"
     assert lanes.lane_of("tests/transparent/test_new.py::test_a", ["slow"]) == "transparent"
-
-
-def test_slow_functions_and_mostly_slow_files_are_found() -> None:
-    times_s = {"a.py::long": 0.6, "a.py::short": 0.1, "a.py::tiny": 0.0, "b.py::long": 2.0}
-    times_s |= {f"a.py::many[{number}]": 0.1 for number in range(30)}
-    results = [Result(nodeid, "quick", time_s) for nodeid, time_s in times_s.items()]
-    assert find_slow(results, 0.5) == {"a.py::long", "a.py::many", "b.py"}

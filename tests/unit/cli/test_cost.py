@@ -63,6 +63,7 @@ def test_output_includes_tables_and_arguments_against_migration(capsys: pytest.C
         assert part in output
 
 
+@pytest.mark.slow
 def test_html_page_is_self_contained_and_matches_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -172,6 +173,7 @@ def test_displayed_formulas_match_the_computation() -> None:
     assert strategy.interval_h / worked_out(whole_time, p=p) == pytest.approx(goodput(strategy, inputs))
 
 
+@pytest.mark.slow
 def test_ascii_terminal_replaces_formula_symbols() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "keepstep", *COST],
@@ -201,6 +203,7 @@ def test_equivalent_failure_rate_options_agree(capsys: pytest.CaptureFixture[str
     assert found == [pytest.approx(7.2115, rel=1e-4)] * 3
 
 
+@pytest.mark.slow
 def test_failure_rate_from_trace_and_ledger(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     of_sample = run_json(capsys, "cost", "--gpus", "16384", "--trace", "llama3", "--json", "-")
     assert of_sample["inputs"]["mttf_h"] == pytest.approx(54 * 24 / 419, rel=0.01)
@@ -304,6 +307,7 @@ def test_invalid_trace_is_rejected_with_line_number(
     assert part in run_rejected(capsys, "simulate", str(tmp_path / "trace"), "--gpus", "8")
 
 
+@pytest.mark.slow
 def test_sample_failures_are_resolved_while_spares_last(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -130,6 +130,7 @@ def test_help_exits_with_code_0(capsys: pytest.CaptureFixture[str], arguments: l
     assert "keepstep" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_every_torchrun_flag_is_recognized(capsys: pytest.CaptureFixture[str]) -> None:
     """A flag may be honored, ignored with a warning or rejected, but never be an unknown option."""
     code = "from torch.distributed.run import get_args_parser as p; print(*p()._option_string_actions)"
@@ -143,6 +144,7 @@ def test_every_torchrun_flag_is_recognized(capsys: pytest.CaptureFixture[str]) -
         assert "No such option" not in capsys.readouterr().err, option
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], *([name, "--help"] for name in COMMANDS)])
 def test_torch_is_never_loaded_for_help(arguments: list[str]) -> None:
     code = (
@@ -171,6 +173,7 @@ def test_missing_cli_dependency_suggests_reinstalling(
     assert "click is missing" in message and "reinstall" in message and message.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_launcher_does_not_import_torch() -> None:
     code = "import sys, keepstep.launcher.head; sys.exit('torch' in sys.modules)"
     root = Path(__file__).parents[3]

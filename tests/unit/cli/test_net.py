@@ -214,6 +214,7 @@ def test_damaged_file_gets_one_line(net: Net, old: str, new: str, problem: str) 
     assert f"{file}: {problem}" in net("matrix", "--run", "run", code=2)
 
 
+@pytest.mark.slow
 def test_views_read_the_real_collectors_documents_from_the_first_window(net: Net, served: dict) -> None:
     collector, fleet = Collector(), SimulatedFleet(6, lost={"h1": 1})
     for windows in (0, 1, 11):

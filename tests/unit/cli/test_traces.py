@@ -249,6 +249,7 @@ def test_lanl_layout_needs_only_a_system() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_size_and_duration_are_stated_everywhere_and_can_be_set(capsys: Capture) -> None:
     text = "time_h,kind,rank,<b>[/x]\n50,device,0\n400,device,40\n720,node,9\n"
     found = cost_of(capsys, text)

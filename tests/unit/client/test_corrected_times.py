@@ -281,6 +281,7 @@ def test_remote_client_gets_the_history_from_the_controller(tmp_path: Path) -> N
     run_scenario(tmp_path, ScriptedMachine({evt.StopRequested: END}), scenario)
 
 
+@pytest.mark.slow
 def test_real_probes_put_the_logs_in_order(folder: Path, capsys: Capture) -> None:
     skews = {node: Skew(offset_ns=round(ahead_s * 1e9)) for node, ahead_s in OFFSETS_S.items()}
     tracker = ClockTracker("a")

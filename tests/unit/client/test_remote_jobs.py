@@ -159,6 +159,7 @@ for path, command in json.loads(sys.argv[1]):
 """
 
 
+@pytest.mark.slow
 def test_permission_error_on_another_users_job_is_reported(dead_run: RunDirectory) -> None:
     change(dead_run, pid=os.getpid())
     log = dead_run.path / "logs" / "worker-0.stdout"

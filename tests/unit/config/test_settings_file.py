@@ -129,6 +129,7 @@ def test_refused_entry_names_its_place(tmp_path: Path, text: str, message: str) 
     assert message in str(caught.value)
 
 
+@pytest.mark.slow
 def test_absurd_files_are_refused_under_a_memory_limit(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     (tmp_path / "huge").touch(0o600)

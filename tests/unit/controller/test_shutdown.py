@@ -29,6 +29,8 @@ from tests.unit.controller.scripted import (
     run_scenario,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:

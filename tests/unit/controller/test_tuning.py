@@ -96,6 +96,7 @@ def test_full_collection_freezes_survivors():
     assert is_tracked(cyclic)
 
 
+@pytest.mark.slow
 def test_frozen_garbage_is_collected_after_the_unfreeze_interval(monkeypatch):
     monkeypatch.setattr(tuning, "UNFREEZE_INTERVAL_S", 0.0)
     with tuning.short_gc_pauses():

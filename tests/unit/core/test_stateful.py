@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -43,6 +44,8 @@ from keepstep.core.worker.events import (
     VotesCounted,
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
+
+pytestmark = pytest.mark.slow
 
 any_worker = st.integers(0, 12)
 

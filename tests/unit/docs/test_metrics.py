@@ -122,6 +122,7 @@ def test_each_alert_has_annotations_and_a_runbook_section() -> None:
     assert len(rule_blocks()) >= 10
 
 
+@pytest.mark.slow
 @needs("prometheus", shutil.which("promtool"), "needs Prometheus (as root: apt-get install prometheus)")
 def test_promtool_accepts_the_rules_and_their_own_tests() -> None:
     for arguments in (

@@ -1,15 +1,16 @@
-"""Every promise names a test that exists."""
+"""Every library and kind of parallelism that the README claims has a case in the gate."""
 
 import re
-from pathlib import Path
 
-TESTS = Path(__file__).resolve().parents[2]
+import pytest
+
+from tests.support.lanes import ROOT
+from tests.support.promises import read_proofs
 
 
-def test_every_promise_names_an_existing_test():
-    promises = (TESTS.parent / "docs" / "promises.md").read_text().partition("## The fault campaign")[0]
-    rows = [row for row in promises.splitlines() if row.startswith("| ") and row != "| Promise | Test |"]
-    assert rows
-    for row in rows:
-        path, name = re.search(r"`(\S+\.py)::(\w+)`", row).groups()
-        assert re.search(rf"^(def|class) {name}\(", (TESTS / path).read_text(), re.MULTILINE), row
+@pytest.mark.parametrize("subject", ["Scripts", "Parallelism"])
+def test_what_the_readme_supports_is_proven(subject):
+    [line] = re.findall(rf"(?m)^- \*\*{subject}:\*\* (.*)\.$", (ROOT / "README.md").read_text())
+    names = re.split(r",? and |, | or ", line.lower())
+    claims = "\n".join(proof.claim.lower() for proof in read_proofs(ROOT))
+    assert [name for name in names if not re.search(rf"\b{name}\b", claims)] == []

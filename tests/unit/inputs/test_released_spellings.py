@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ def floats(least: float, most: float) -> st.SearchStrategy[str]:
     return st.builds(str.format, forms, st.floats(least, most, allow_subnormal=False))
 
 
+@pytest.mark.slow
 @seeded
 @given(st.lists(st.tuples(amounts, space, st.sampled_from(sorted(UNIT_S)), space), min_size=1, max_size=4))
 def test_durations_with_units(parts) -> None:

@@ -80,6 +80,7 @@ def test_closed_pipe_is_tolerated() -> None:
         assert not terminal._thread.is_alive()
 
 
+@pytest.mark.slow
 def test_dropped_lines_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "MAX_QUEUED_LINES", 50)
     with opened(tmp_path / "out") as out:

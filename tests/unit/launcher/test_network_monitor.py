@@ -114,6 +114,7 @@ def test_a_window_reaches_the_state_machine_health_and_metrics(tmp_path: Path) -
     asyncio.run(window())
 
 
+@pytest.mark.slow
 def test_the_launcher_does_not_import_the_mathematics() -> None:
     modules = "keepstep.launcher.head, keepstep.launcher.node, keepstep.launcher.network_monitor"
     code = f"import sys, {modules}; assert not {{'numpy', 'scipy'}} & set(sys.modules)"

@@ -101,6 +101,7 @@ def foreign_private_names(module: ast.Module) -> set[str]:
     return {str(name) for name in names if is_private(name)} - defined_in(module)
 
 
+@pytest.mark.slow
 def test_every_used_private_torch_name_is_listed() -> None:
     known = {
         part
@@ -123,6 +124,7 @@ def test_every_used_private_torch_name_is_listed() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch_internals.RELEASE < (2, 11), reason="lacks the internals for hot spares")
 def test_missing_internal_and_changed_signature_are_detected() -> None:
     code = """

@@ -234,6 +234,7 @@ def outcomes(answer: Any) -> dict[str, dict[str, str]]:
     return {check["name"]: check for check in answer["checks"]}
 
 
+@pytest.mark.slow
 def test_command_prints_json(tmp_path: Path) -> None:
     code, answer, stderr = doctor(tmp_path)
     assert code == 0, stderr
@@ -278,6 +279,7 @@ def test_only_final_builds_of_supported_releases_count_as_tested(monkeypatch, ve
     assert torch_compat.is_tested() is tested
 
 
+@pytest.mark.slow
 def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="a piece")
     assert code == 1
@@ -287,12 +289,14 @@ def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:
     assert "unprotected" in check["cure"]
 
 
+@pytest.mark.slow
 def test_missing_pytorch_fails(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="torch")
     assert code == 1
     assert outcomes(answer)["torch"]["outcome"] == "failed"
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
     code, _, stderr = doctor(tmp_path, "--join", "127.0.0.1:1")
     assert code == 2

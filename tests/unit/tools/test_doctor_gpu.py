@@ -36,12 +36,14 @@ def reports(changed: str = "", since: int = 0) -> RunReports:
     return RunReports(lines={rank: [line(rank, step) for step in range(6)] for rank in range(3)})
 
 
+@pytest.mark.slow
 def test_no_gpu_gives_one_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     message, fix = keepstep("doctor", "--gpu", code=1).splitlines()
     assert "found 0 visible NVIDIA GPUs" in message and "CUDA_VISIBLE_DEVICES" in fix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["--gpu --ranks 4", "--state-mb 5"])
 def test_conflicting_flags_are_rejected(flags: str) -> None:
     assert "--gpu" in keepstep("doctor", *flags.split(), code=2)

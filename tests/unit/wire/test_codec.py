@@ -66,6 +66,7 @@ def messages_of(cls: type) -> st.SearchStrategy[Any]:
     return st.builds(cls, **{field.name: values(hints[field.name]) for field in dataclasses.fields(cls)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MESSAGE_TYPES))
 def test_every_message_round_trips(name: str) -> None:
     @settings(max_examples=25, deadline=None, database=None)

@@ -37,6 +37,8 @@ from keepstep.worker.transfer import server as transfer_server
 from keepstep.worker.transfer.protocol import REQUEST
 from tests.unit.worker.transfer.helpers import KEY, make_state, manifest_of, serving
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = int(os.environ.get("KEEPSTEP_FUZZ", "10000"))
 TIMEOUT_S = 0 if EXAMPLES > 10_000 else 300
 

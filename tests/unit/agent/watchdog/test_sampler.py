@@ -49,6 +49,7 @@ def test_timing_interval_scales_with_the_progress_interval_up_to_a_minute(
 BURN = "import time\nwhile time.process_time() < 0.3: pass"
 
 
+@pytest.mark.slow
 def test_cpu_time_includes_running_and_exited_children() -> None:
     """The first child exits and the second keeps running, while the worker only waits."""
     script = f"""

@@ -6,6 +6,8 @@ import io
 import time
 from typing import Any
 
+import pytest
+
 from keepstep.client.views import status as status_view
 from keepstep.client.views.console import Console
 from keepstep.core.actions import StartWorker
@@ -199,6 +201,7 @@ def test_migrations_drains_and_backfill_jobs_each_have_a_line() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_status_time_scales_linearly_with_nodes() -> None:
     """The controller builds the status every second, which blocks its event loop."""
 

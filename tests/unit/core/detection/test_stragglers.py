@@ -69,6 +69,7 @@ def test_only_the_slow_rank_is_reported(ranks: int, slow: float, found: float) -
     assert sum(map(bool, signals)) >= found * len(signals)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "noise", "seeds"), [(2, 0.05, 100), (3, 0.2, 100), (8, 0.05, 100), (40, 0.1, 10)]
 )

@@ -307,6 +307,7 @@ class World:
             one.alive = False
 
 
+@pytest.mark.slow
 def test_no_two_controllers_ever_commit_different_entries() -> None:
     elections = committed = 0
     for seed in range(400):

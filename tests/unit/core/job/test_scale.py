@@ -4,6 +4,8 @@ import itertools
 import random
 from types import SimpleNamespace
 
+import pytest
+
 from benchmarks.support import core_timing
 from benchmarks.support.core_timing import core_decisions
 from keepstep.core.actions import Probe
@@ -15,6 +17,7 @@ from keepstep.core.state.membership import Worker
 from tests.support.work import WorkCounter, lines_run
 
 
+@pytest.mark.slow
 def test_decision_time_grows_linearly_with_ranks(monkeypatch):
     counter = WorkCounter()
     switches = itertools.cycle((counter.start, counter.stop))
@@ -46,6 +49,7 @@ def test_incremental_indexes_match_a_full_scan() -> None:
     assert rank_workers.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
 
 
+@pytest.mark.slow
 def test_mass_disconnect_time_grows_linearly_with_nodes() -> None:
     """If the controller's own network fails, thousands of connections close at once."""
 

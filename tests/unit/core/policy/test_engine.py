@@ -385,6 +385,7 @@ SIGNALS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     history=st.lists(st.tuples(SIGNALS, st.sampled_from((0.1, 11.0, 700.0))), max_size=60),

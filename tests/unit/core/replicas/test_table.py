@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from keepstep.core.actions import Log
 from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, StateDescribed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -144,6 +146,7 @@ def test_size_and_rank_formatting() -> None:
     assert numbers(range(0, 40, 2)) == "0, 2, 4, 6, 8, 10, 12, 14 and 12 more"
 
 
+@pytest.mark.slow
 def test_table_of_sixteen_thousand_ranks_is_built_quickly() -> None:
     world, shards = 16_384, 128
     made = ReplicaTable(world)

@@ -53,6 +53,7 @@ def gradients(model: nn.Module, lost: Lost | None = None) -> list[torch.Tensor]:
     return [parameter.grad.clone() for parameter in model.parameters() if parameter.grad is not None]
 
 
+@pytest.mark.slow
 def test_retry_after_interrupted_checkpointed_forward_gives_same_gradients() -> None:
     torch.manual_seed(0)
     blocks = [nn.Sequential(nn.LayerNorm(4), Lost(4, 4), nn.ReLU(), Lost(4, 4)) for _ in range(3)]

@@ -41,6 +41,7 @@ def group() -> ElasticGroup:
     return group
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("warming_up", [True, False])
 def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(

@@ -70,6 +70,7 @@ def test_setup_reductions_are_replayed_in_start_order() -> None:
     assert replayed.replay(GROUP, "allreduce", [output]) and output.tolist() == [2.5, 3.5]
 
 
+@pytest.mark.slow
 def test_large_floats_are_omitted_and_smallest_are_kept_first() -> None:
     live = ReplayLog()
     weights, table, mean = torch.randn(100_000), torch.randn(100_000), torch.tensor(0.25)

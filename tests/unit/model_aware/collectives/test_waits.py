@@ -19,6 +19,8 @@ from keepstep.model_aware.loop.cuda_timing import install
 from tests.unit.worker.fake_gpu import Gpu
 from tests.unit.worker.groups.test_gloo import connected
 
+pytestmark = pytest.mark.slow
+
 LATE_S = 1.0  # long compared with scheduling delays on a busy machine
 
 

@@ -33,6 +33,7 @@ from tests.unit.model_aware.loaders.loaders import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True], ids=["ending workers", "persistent workers"])
 @pytest.mark.parametrize("name", ["shuffle", "distributed", "eager", "no batches", "shuffle own generator"])
 def test_loader_workers_repeat_augmentation_after_a_resume(name, persistent):
@@ -52,6 +53,7 @@ def test_loader_workers_repeat_augmentation_after_a_resume(name, persistent):
         assert same(resumed(make, epochs, kept[position]), expected[position:]), position
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 def test_loader_workers_yield_the_plain_loops_sample_order(persistent):
     for name in ("shuffle", "eager", "distributed"):
@@ -77,6 +79,7 @@ class KillsWorker(Augmented):
         return super().__getitem__(index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True], ids=["ending workers", "persistent workers"])
 def test_killed_loader_worker_is_replaced_and_no_batch_differs(persistent):
     def make():

@@ -42,6 +42,7 @@ def test_cursor_equals_the_plain_loop_including_random_draws(name):
     assert torch.equal(torch.get_rng_state(), after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)
 def test_resume_is_bit_exact_at_every_batch(name):
     seed()
@@ -50,6 +51,7 @@ def test_resume_is_bit_exact_at_every_batch(name):
         assert same(resumed(LOADERS[name], 2, record), expected[position:]), position
 
 
+@pytest.mark.slow
 def test_three_ranks_cover_each_sample_once_per_epoch_across_resumes():
     def make(rank):
         return DataLoader(

@@ -211,6 +211,7 @@ def assert_each_sample_once_per_epoch(steps):
     assert sorted(ids[:SAMPLES]) == sorted(ids[SAMPLES:]) == list(range(SAMPLES))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DIRECT | REPLAYED)
 def test_resumed_stream_equals_plain_loop(name):
     make_loader = (DIRECT | REPLAYED)[name]

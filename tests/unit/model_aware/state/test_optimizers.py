@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from torch import nn
 
@@ -28,6 +29,7 @@ def test_ensure_supports_names_that_contain_a_slash() -> None:
     assert sum("momentum_buffer" in name for name in target.tensors()) == 3
 
 
+@pytest.mark.slow
 def test_ensure_time_is_linear_in_the_number_of_parameters() -> None:
     """Regression test: a quadratic implementation took 5 s for 2,000 parameters."""
 

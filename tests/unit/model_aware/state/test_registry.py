@@ -99,6 +99,7 @@ def transfer(source, target):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("warm_up_steps", [0, 2, 9])
 @pytest.mark.filterwarnings("ignore:Detected call of")
 def test_replacement_continues_bit_exactly_after_a_transfer(warm_up_steps):

@@ -244,6 +244,7 @@ def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, b
     return {one["name"]: one["affects_training"] for one in found}, session
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_function", [False, True])
 @pytest.mark.parametrize("case", CASES)
 def test_suspects(case: str, in_function: bool, tmp_path: Path) -> None:

@@ -83,6 +83,7 @@ def test_optimizers_with_no_state_or_shared_state_are_accepted() -> None:
     assert part.state and not plain.state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [(), ("StepLR",)])
 def test_unregistered_plateau_scheduler_is_rejected(others: tuple[str, ...]) -> None:
     script = Script()
@@ -93,6 +94,7 @@ def test_unregistered_plateau_scheduler_is_rejected(others: tuple[str, ...]) -> 
     script.begin(plateau=plateau, **named).check_optimizer(script.optimizer)
 
 
+@pytest.mark.slow
 def test_second_scheduler_is_rejected_unless_it_belongs_to_another_optimizer() -> None:
     script, elsewhere = Script(), Script()
     first, second = (lr_scheduler.StepLR(script.optimizer, size) for size in (1, 2))
@@ -103,6 +105,7 @@ def test_second_scheduler_is_rejected_unless_it_belongs_to_another_optimizer() -
     assert foreign.optimizer is elsewhere.optimizer
 
 
+@pytest.mark.slow
 def test_schedulers_are_protected_with_the_object_that_holds_them() -> None:
     class Prepared:
         """Like Accelerate's scheduler wrapper."""

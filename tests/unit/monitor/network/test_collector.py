@@ -146,6 +146,7 @@ def test_unusable_report_affects_only_its_host(fleet, collector, change, problem
     assert not collector.summary().findings
 
 
+@pytest.mark.slow
 def test_extreme_values_in_one_report_do_not_stop_the_others(fleet, collector):
     chosen = random.Random(1)
 

@@ -7,6 +7,7 @@ import contextlib
 import json
 
 import psutil
+import pytest
 
 from keepstep.core.network.summary import DOCUMENTS, Summary
 from keepstep.monitor.network import service as service_module
@@ -64,6 +65,7 @@ def analysis_processes():
     return found
 
 
+@pytest.mark.slow
 def test_service_isolates_bad_hosts_logs_findings_and_saves_the_documents(tmp_path):
     async def scenario():
         harness = Harness(save_to=tmp_path / "net")
@@ -87,6 +89,7 @@ def test_service_isolates_bad_hosts_logs_findings_and_saves_the_documents(tmp_pa
     assert len(saved["matrix"]["pairs"]) == 12
 
 
+@pytest.mark.slow
 def test_killed_analysis_is_reported_once_and_restarted(monkeypatch):
     monkeypatch.setattr(service_module, "FIRST_BACKOFF_S", 0.01)
 

@@ -102,6 +102,7 @@ def test_invalid_files_are_reported_and_kept_without_blocking(tmp_path: Path) ->
     assert list(health_source.poll(1.0)) == []
 
 
+@pytest.mark.slow
 def test_health_report_command_writes_to_the_spool_without_a_controller(tmp_path: Path) -> None:
     health_source = SpoolSource(Place("n1", slots=2), tmp_path)
     health_source.start()

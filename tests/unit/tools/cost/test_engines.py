@@ -24,6 +24,7 @@ LARGE = Inputs(gpus=16_384, gpu_hour=3, mttf_h=1.8, spares=16, interval_h=0.5)
 SMALL = Inputs(gpus=64, gpu_hour=2, mttf_h=200, spares=1, group_gpus=8, restart_h=2, lead_time_h=72)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inputs", [MEDIUM, LARGE, SMALL], ids=["2048", "16384", "64"])
 def test_closed_form_and_simulation_agree_within_2_percent(inputs: Inputs) -> None:
     for strategy in strategies(inputs):

@@ -57,6 +57,7 @@ def test_replacements_adopt_results_that_a_survivor_has_seen(make_cluster):
     assert cluster.each(lambda rank: segment(rank, 1)) == [(3, 1)] * 3
 
 
+@pytest.mark.slow
 def test_other_collectives_are_repeated_from_their_original_inputs(make_cluster):
     cluster = make_cluster("aa")
     message = torch.tensor([7.0])
@@ -164,6 +165,7 @@ def test_wait_times_out_like_gloo(make_cluster):
         make_cluster("aa").ranks[0].world.monitored_barrier(timedelta(seconds=0.05))
 
 
+@pytest.mark.slow
 def test_trimmed_log_restarts_only_the_lost_ranks_shard_group(make_cluster, monkeypatch):
     monkeypatch.setenv(SHARD_LIMIT_VARIABLE, "0")
     cluster = make_cluster("abab")
@@ -204,6 +206,7 @@ def test_segment_with_a_receive_from_any_source_is_not_replayed(make_cluster):
     assert cluster.replace(2).restart == {0, 1, 2}
 
 
+@pytest.mark.slow
 def test_warm_up_gets_recorded_results_by_call_site_and_fakes_the_rest(make_cluster):
     def setup(rank, downloads):
         if downloads:
@@ -223,6 +226,7 @@ def test_warm_up_gets_recorded_results_by_call_site_and_fakes_the_rest(make_clus
     assert results == [3, 6, 12]
 
 
+@pytest.mark.slow
 def test_failure_raises_once_logging_has_stopped(make_cluster):
     cluster = make_cluster("aa")
     survivor = cluster.ranks[0]

@@ -32,6 +32,7 @@ def set_epoch(loader, epoch):
     loader.dataset.set_epoch(epoch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("shuffled", [False, True])
 def test_stream_continues_exactly(rows, shuffled, workers):
@@ -45,6 +46,7 @@ def test_stream_continues_exactly(rows, shuffled, workers):
     assert_exact(make, (0, 90, 190), on_epoch=set_epoch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_stream_without_a_shuffle_buffer_is_not_read_from_the_start(rows, workers, tmp_path, monkeypatch):
     monkeypatch.setattr("keepstep.transparent.loaders.worker.WORK_PER_COST", 0)

@@ -12,7 +12,10 @@ from keepstep.transparent.loaders import checkpoints, inventory, origin, pool
 from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, capture, patched, read, restored
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:'set_vital'")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:'set_vital'"),
+]
 STEPS = (0, 150, 200, 290)  # an epoch of a map-style dataset has 200
 
 

@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "log.txt": "old\n",
     "out/checkpoint-1/model": "1",

@@ -1,3 +1,6 @@
+import pytest
+
+pytestmark = pytest.mark.slow
 """The warm-up sees the files as the rank saw them at its start, plus caches and prepared data."""
 
 RANK = """

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 def test_open_files_and_maps_continue_on_the_real_files(site):
     site.write({"log.txt": "job\n", "append.txt": "job\n", "map": "job-", "data": "data"})

@@ -11,6 +11,8 @@ from tests.unit.transparent.snapshot.running import (
     write_script,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("python", PYTHONS)
 @pytest.mark.parametrize("script", ["language.py", "files.py", "interpreter.py", "threads.py"])

@@ -12,6 +12,8 @@ from keepstep.transparent.tensors import Alone, pages, slots
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script
 
+pytestmark = pytest.mark.slow
+
 
 def test_unchanged_pages_are_the_same_objects():
     class WritesOneRow(Script):

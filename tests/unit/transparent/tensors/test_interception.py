@@ -16,6 +16,8 @@ from keepstep.worker.session import spare_check
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers
 
+pytestmark = pytest.mark.slow
+
 WIDTH = 160  # the first weight is above the size that is copied whatever the limit
 
 
@@ -169,7 +171,6 @@ def test_tensors_behave_as_without_interception():
     assert nn.LazyLinear(2)(torch.ones(3)).shape == (2,)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("default_device", [None, "cpu"])
 def test_compiled_code_stays_one_graph(default_device):
     job = Job(Script, WIDTH)

@@ -8,6 +8,8 @@ import torch
 from keepstep.transparent.tensors import NoReplica, optimizers, slots, trees
 from tests.support.tensor_ranks import Job, Script
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 18  # of float32 elements
 
 

@@ -11,6 +11,8 @@ from tests.support import tensor_scripts as scripts
 from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, SMALL, Script
 
+pytestmark = pytest.mark.slow
+
 
 class Scheduled(torch.optim.Optimizer):
     """Its update changes a group, an attribute, a tensor outside its state, the gradients and a global generator."""

@@ -14,6 +14,8 @@ from keepstep.worker.tensors import serialization
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, SMALL, Job, Script, assert_recovers
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("script", scripts.EXACT, ids=lambda script: script.__name__)

@@ -13,6 +13,8 @@ import pytest
 from keepstep.transparent.trackers import wandb_log, wandb_runs
 from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_records, wandb_rows
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[4]
 # The script defines `log(step)`. The rank dies after it has logged step 5, with step 4 committed.
 DRIVER = """

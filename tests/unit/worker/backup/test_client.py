@@ -156,6 +156,7 @@ def rank(tmp_path: Path) -> Iterator[Rank]:
     made.page.close()
 
 
+@pytest.mark.slow
 def test_record_is_on_the_backup_node_after_the_barrier(rank: Rank, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
     rank.announce(other, backup_node="b")
@@ -170,6 +171,7 @@ def test_barrier_neither_waits_nor_reports_without_a_backup_node(rank: Rank) -> 
     assert rank.barrier() and rank.backup.spent_s == 0.0 and rank.events == []
 
 
+@pytest.mark.slow
 def test_stopped_backup_node_costs_one_timeout_and_is_reported_once(
     tmp_path: Path, agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +202,7 @@ def test_stopped_backup_node_costs_one_timeout_and_is_reported_once(
     rank.page.close()
 
 
+@pytest.mark.slow
 def test_new_backup_node_receives_the_latest_records(rank: Rank, agent: Any) -> None:
     first, second = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
     rank.announce(first, second, backup_node="b")
@@ -211,6 +214,7 @@ def test_new_backup_node_receives_the_latest_records(rank: Rank, agent: Any) -> 
     assert [second.stored_record(rank.lineage(step)) is not None for step in (5, 6, 7)] == [True] * 3
 
 
+@pytest.mark.slow
 def test_restarted_backup_node_receives_the_latest_record(rank: Rank, agent: Any) -> None:
     first = agent("b", "127.0.0.3")
     rank.announce(first, backup_node="b")
@@ -261,6 +265,7 @@ def stored_chunks(rank: Rank, count: int, monkeypatch: pytest.MonkeyPatch) -> li
     return pieces
 
 
+@pytest.mark.slow
 def test_both_backup_nodes_have_the_record_and_its_chunks_after_the_barrier(
     rank: Rank, agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -283,6 +288,7 @@ def test_both_backup_nodes_have_the_record_and_its_chunks_after_the_barrier(
     assert rank.events == []
 
 
+@pytest.mark.slow
 def test_stopped_backup_node_does_not_hold_up_the_other(
     tmp_path: Path, agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -429,6 +435,7 @@ def test_listener_without_the_token_receives_no_data(rank: Rank) -> None:
     assert len(received) == 1 and TOKEN.encode() not in received[0]
 
 
+@pytest.mark.slow
 def test_chunks_are_sent_once_to_each_backup_node(
     rank: Rank, agent: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,8 @@ from keepstep.worker.process.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.worker.groups.slow_broadcast import tensor_of
 
+pytestmark = pytest.mark.slow
+
 RANKS, ROUNDS, FREE_S = 3, 30, 20.0
 BROADCAST_SCRIPT = Path(__file__).with_name("slow_broadcast.py")
 

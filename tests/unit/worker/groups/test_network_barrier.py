@@ -51,6 +51,7 @@ def test_all_ranks_get_the_maximum_in_consecutive_barriers(size: int) -> None:
     end(groups)
 
 
+@pytest.mark.slow
 def test_barrier_waits_for_the_last_rank_until_aborted() -> None:
     groups = connected(0, 5)
     gates, outcomes = make_barriers(groups), []

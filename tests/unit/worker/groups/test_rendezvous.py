@@ -76,6 +76,7 @@ class Ranks:
             session.fabric.abort()
 
 
+@pytest.mark.slow
 def test_store_requests_per_rank_are_constant(agent: StoreServer) -> None:
     for number, size in enumerate((2, 5, 12)):
         before, ranks = agent.requests, Ranks(agent, size, number)

@@ -42,6 +42,7 @@ def backward(rank):
             local(parameter.grad).copy_(local(parameter).sin() + rank.lineage.step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", ["foreach", "fused"])
 def test_uneven_and_empty_shards_are_rebuilt_without_collectives(kernel):
     def optimizers(model):

@@ -41,6 +41,7 @@ def join_discards():
             thread.join(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes_script", [False, True])
 def test_successor_continues_the_mirror_within_the_memory_limit(nodes, resumes_script):
     with unchecked(Rank(nodes, model=lambda: Net(256), resumes_script=resumes_script)).start() as first:
@@ -79,6 +80,7 @@ def test_old_mirror_stays_until_the_new_one_has_a_committed_step(nodes):
     assert {one.covered_on for one in rank.reports[2:]} == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_retry_replaces_the_logged_attempt(nodes):
     with Rank(nodes).start() as rank:
         rank.train(3).model(99).backward()
@@ -93,6 +95,7 @@ def test_retry_replaces_the_logged_attempt(nodes):
     assert rank.promised == [2, 3, 4, 5]
 
 
+@pytest.mark.slow
 def test_live_rank_steps_back_to_the_previous_step(nodes):
     with Rank(nodes).start() as rank:
         previous = rank.train(4).lineage

@@ -14,6 +14,8 @@ from keepstep.worker.mirror.rebuild_plans import read_index
 from tests.support.mirrored_rank import Net, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
+pytestmark = pytest.mark.slow
+
 STEPS = 9
 
 

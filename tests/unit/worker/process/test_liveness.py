@@ -31,6 +31,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
         agent.bind(str(tmp_path / "agent"))

@@ -24,6 +24,7 @@ def test_view_shares_the_tensor_memory(dtype: torch.dtype) -> None:
     assert not tensor.to(torch.complex64).any()
 
 
+@pytest.mark.slow
 def test_view_keeps_the_storage_alive() -> None:
     memory = view(torch.full((1 << 16,), 7, dtype=torch.uint8))
     gc.collect()

@@ -245,6 +245,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(values)
 def test_arbitrary_nested_value_round_trips_exactly(value: Any) -> None:
@@ -261,6 +262,7 @@ def self_referential() -> list[Any]:
     return loop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "message"),
     [

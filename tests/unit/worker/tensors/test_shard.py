@@ -232,6 +232,7 @@ def built_then_reranked(old, new):
         return before, seen_by_torch(registry, model), lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (3, 0)])
 def test_reranked_spare_equals_one_built_as_the_new_rank(old, new):
     expected = in_child(built_as, new)
@@ -254,6 +255,7 @@ def uneven():
         return "accepted", False
 
 
+@pytest.mark.slow
 def test_uneven_shards_are_rejected_without_changes():
     text, unchanged = in_child(uneven)
     assert "have shapes (3, 5) and (2, 5)" in text and unchanged
@@ -266,6 +268,7 @@ def without_mesh(new):
         return [group.getRank() for group in registry]
 
 
+@pytest.mark.slow
 def test_meshless_group_without_the_new_rank_is_rejected():
     with pytest.raises(
         UsageError, match=r"cannot infer which process group replaces the group of ranks \[0, 1\]"

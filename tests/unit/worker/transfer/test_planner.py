@@ -53,6 +53,7 @@ def test_sources_get_balanced_contiguous_runs(sizes_bytes: list[int], sources: l
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(sizes, source_sets, chunks, st.data())
 def test_replan_assigns_each_remaining_stripe_to_a_live_source(

@@ -31,7 +31,7 @@ from tests.unit.worker.transfer.helpers import (
     stay_silent,
 )
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("prefork")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(60), pytest.mark.usefixtures("prefork")]
 
 
 def test_live_source_takes_over_from_one_killed_mid_transfer() -> None:

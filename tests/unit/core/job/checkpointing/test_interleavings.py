@@ -10,6 +10,8 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from tests.unit.core.checkpointing_job import SPEC, training
 
+pytestmark = pytest.mark.slow
+
 RANKS = 3
 
 

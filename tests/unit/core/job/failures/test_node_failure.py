@@ -372,6 +372,7 @@ def test_spares_on_a_silent_node_are_not_chosen() -> None:
     assert place(job, 0) == "d"
 
 
+@pytest.mark.slow
 def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
     nodes = {f"node{number}": 1 for number in range(2048)}
     racks = {name: f"rack{number // 16}" for number, name in enumerate(nodes)}

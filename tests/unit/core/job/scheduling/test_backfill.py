@@ -172,6 +172,7 @@ def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
     assert stage(job, 1) is BackfillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "text"),
     [

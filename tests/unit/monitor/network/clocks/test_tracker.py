@@ -42,6 +42,7 @@ def queue_on(fleet, delayed, standing_ns=1e6, jitter_ns=2e5):
     )
 
 
+@pytest.mark.slow
 def test_256_hosts_converge_in_one_window():
     tracker, fleet = ClockTracker("h0"), Fleet(256, seed=1, wander_ns=2_000, probes=30)
     assert run(tracker, fleet, 2) < 300
@@ -90,6 +91,7 @@ def test_mesh_outvotes_a_shifted_pair_with_a_normal_round_trip():
     assert run(tracker, fleet, 4) < 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jitter_ns", [0, 2e5])
 @pytest.mark.parametrize(("size", "host", "end"), [(2, "h1", 0), (6, "h0", 0), (6, "h2", 0), (6, "h2", 1)])
 def test_host_queued_in_one_direction_is_tracked_through_the_other(size, host, end, jitter_ns):
@@ -100,6 +102,7 @@ def test_host_queued_in_one_direction_is_tracked_through_the_other(size, host, e
     assert run(tracker, fleet, 2) < 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free_part", [(0.0, 0.05), (0.0, 0.3), (0.95, 1.0)])
 @pytest.mark.parametrize("end", [0, 1])
 def test_queue_that_starts_or_ends_within_a_window_does_not_tilt_the_line(end, free_part):
@@ -112,6 +115,7 @@ def test_queue_that_starts_or_ends_within_a_window_does_not_tilt_the_line(end, f
     assert run(tracker, fleet, 20) < 500
 
 
+@pytest.mark.slow
 def test_host_queued_from_the_start_has_a_wide_bound_until_the_queue_drains():
     tracker, fleet = ClockTracker("h0"), Fleet(6, seed=5)
     queue_on(fleet, lambda source, target: source == "h2")
@@ -122,6 +126,7 @@ def test_host_queued_from_the_start_has_a_wide_bound_until_the_queue_drains():
     assert tracker.estimates()["h2"].bound_ns < 20_000
 
 
+@pytest.mark.slow
 def test_host_queued_in_both_directions_keeps_its_course():
     tracker, fleet = started()
     fleet.queue = lambda source, target, times: 1e6 * (source == "h2") + 4e5 * (target == "h2")
@@ -137,6 +142,7 @@ def test_lasting_delay_in_both_directions_becomes_the_new_normal(monkeypatch):
     assert run(tracker, fleet) < 300
 
 
+@pytest.mark.slow
 def test_free_direction_is_remembered_across_a_step():
     tracker, fleet = started()
     queue_on(fleet, lambda source, target: source == "h2")
@@ -147,6 +153,7 @@ def test_free_direction_is_remembered_across_a_step():
     assert "h2" in tracker.estimates()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["h0", "h2"])
 @pytest.mark.parametrize("slew_ppm", [-20, 500, -83_333])
 @pytest.mark.parametrize("fraction", [0.1, 0.5])
@@ -227,6 +234,7 @@ def test_report_of_another_window_is_ignored():
     assert set(tracker.estimates()) == {"h0", "h1", "h3"}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 def test_nonsensical_envelopes_do_not_disturb_other_hosts():
     tracker, fleet = started()

@@ -86,6 +86,7 @@ def test_links_with_the_same_flows_are_alternatives(loss):
     assert {finding.component, *finding.alternatives} == {UPLINK, link("leaf0", "h1")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet", [0, 2], ids=["from the start", "later"])
 @pytest.mark.parametrize(
     "queue",
@@ -146,6 +147,7 @@ def test_weak_fault_is_found_over_blocks_and_clears():
     assert monitor.localiser.confirmed == []
 
 
+@pytest.mark.slow
 def test_finding_near_the_threshold_does_not_flap():
     monitor = Monitor()
     monitor.ever({UPLINK: Fault(loss=0.03)}, 2)

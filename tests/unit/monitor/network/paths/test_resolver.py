@@ -81,6 +81,7 @@ def test_switches_are_inferred_exactly(options):
     assert_exact(resolved(traces), network, traces)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loopback", ["", "l", "s", "c", "ls", "sc", "lsc"])
 @pytest.mark.parametrize("share", [0.03, 0.3, 1])
 def test_incomplete_traces_never_merge_switches(loopback, share):
@@ -199,6 +200,7 @@ def test_departed_hosts_are_forgotten():
     assert resolver.links() == set()
 
 
+@pytest.mark.slow
 def test_sparse_mesh_is_inferred_and_unchanged_traces_cause_no_work(monkeypatch):
     network = Clos(leaves=8, spines=4, per_leaf=8)
     traces = network.traces([(a, b) for a, peers in choose_peers(network.hosts).items() for b in peers])

@@ -241,6 +241,7 @@ def test_late_plans_are_not_loss_while_the_reverse_path_is_down():
     assert missing(world.a.reports.get(0), world.b.reports[0]) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_late_lost_and_reordered_plans_never_become_loss(seed):
     world, rng = World(), random.Random(seed)

@@ -1,0 +1,17 @@
+name: Extended suite
+on:
+  schedule:
+    - cron: "23 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  extended:
+    strategy:
+      fail-fast: false
+      matrix:
+        share: [1, 2, 3, 4, 5, 6, 7, 8, 9]
+    uses: ./.github/workflows/tests.yml
+    with:
+      name: share-${{ matrix.share }}
+      command: .ci/extended ${{ matrix.share }}

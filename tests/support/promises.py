@@ -1,0 +1,57 @@
+"""Reads the test cases that docs/promises.md names. They are the job tests of the gate."""
+
+from __future__ import annotations
+
+import functools
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+PAGE = "docs/promises.md"
+CASE = re.compile(r"`([\w/]+\.py::[^`]+)`")
+
+
+@dataclass(frozen=True, slots=True)
+class Proof:
+    """A promise or a supported library, and one test that proves it.
+
+    Attributes:
+        nodeid: A function, one case of a parametrized function, or a class.
+    """
+
+    claim: str
+    nodeid: str
+
+    @property
+    def path(self) -> str:
+        return self.nodeid.partition("::")[0]
+
+    def includes(self, nodeid: str) -> bool:
+        return nodeid == self.nodeid or nodeid.startswith((f"{self.nodeid}[", f"{self.nodeid}::"))
+
+    def describe_missing(self) -> str:
+        return f"{PAGE}: '{self.claim}' has no case, because {self.nodeid} was not collected"
+
+
+@functools.cache
+def read_proofs(root: Path) -> tuple[Proof, ...]:
+    """Return the cases of every table whose last column is "Test".
+
+    Raises:
+        ValueError: A row names no case, or a file that does not exist.
+    """
+    proofs = []
+    for block in (root / PAGE).read_text(encoding="utf-8").split("\n\n"):
+        heading, *rows = block.strip().split("\n")
+        if not heading.endswith("| Test |"):
+            continue
+        for row in rows[1:]:
+            claim = row.split("|")[1].strip()
+            cases = CASE.findall(row)
+            if not cases:
+                raise ValueError(f"{PAGE}: '{claim}' has no case. Name one as `FILE.py::TEST`")
+            proofs += [Proof(claim, f"tests/{case}") for case in cases]
+    for proof in proofs:
+        if not (root / proof.path).is_file():
+            raise ValueError(proof.describe_missing())
+    return tuple(proofs)
