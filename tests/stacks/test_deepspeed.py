@@ -26,6 +26,7 @@ from tests.transparent.harness.life_cycle import MIGRATION, LifeCycle
 from tests.transparent.test_launchers import KILLS, launched
 
 pytestmark = MARKS
+LATER_GROUPS = {1: "bias", 2: "bias", 3: "bias|3.weight"}  # a checkpoint follows the first group's update
 STEPS = 64
 SAVES = ("--checkpoint-every", "5steps")
 
@@ -47,7 +48,7 @@ class ZeroLifeCycle(LifeCycle):
         Kill(ranks=(0,), at="saved"),
     )
     calls_per_step = 2
-    exported = Exported(5, behind="bias")  # a checkpoint follows the first group's update
+    exported: Exported
 
     @classmethod
     def baseline_job(cls, folder):
@@ -62,16 +63,18 @@ class ZeroLifeCycle(LifeCycle):
 
 class TestZero1(ZeroLifeCycle):
     job = zero(1, STEPS, options=SAVES)
+    exported = Exported(5, LATER_GROUPS[1])
 
 
 class TestZero2(ZeroLifeCycle):
     job = zero(2, STEPS, options=SAVES)
+    exported = Exported(5, LATER_GROUPS[2])
 
 
 class TestZero3(ZeroLifeCycle):
     job = zero(3, STEPS, options=SAVES)
     calls_per_step = 3
-    exported = Exported(5, behind="bias|3.weight")
+    exported = Exported(5, LATER_GROUPS[3])
 
 
 def test_zero_with_large_groups_survives_a_kill_and_a_node_loss(tmp_path):

@@ -142,7 +142,7 @@ def test_a_script_that_never_trains_ends_normally(tmp_path: Path, baseline: Outc
 def test_a_death_before_the_first_step_restarts_all_ranks_outside_the_sandbox(
     tmp_path: Path, baseline: Outcome
 ) -> None:
-    outcome = run(tmp_path, JobDescription("small.py", ["crash"]))
+    outcome = run(tmp_path, JobDescription("small.py", ["crash"], options=["--max-restarts", "1"]))
     assert outcome.files() == baseline.files()
     assert outcome.weights(0, "exit")[-1:] == baseline.weights(0, "exit")
     assert [incident["resolution"] for incident in outcome.incidents] == ["restarted_in_setup"]
