@@ -61,8 +61,11 @@ def main() -> int:
     constraints = args.directory / "constraints.txt"
     constraints.write_text("\n".join(pins))
     print(f"Installing PyTorch into {args.directory}", flush=True)
-    pip = [args.directory / "bin" / "python", "-m", "pip", "--disable-pip-version-check"]
-    status = subprocess.call([*pip, "install", "-q", "--no-compile", "-c", constraints, *requirements])
+    # uv unpacks a CUDA build several times faster than pip.
+    python = args.directory / "bin" / "python"
+    pip = [python, "-m", "pip", "install", "--disable-pip-version-check", "-q", "-c", constraints]
+    uv = [python, "-m", "uv", "pip", "install", "--python", python, "--no-cache", "-q", "-c", constraints]
+    status = subprocess.call([*pip, "uv"]) or subprocess.call([*uv, *requirements])
     if status == 0:
         stamp.write_text(wanted)
     return status
