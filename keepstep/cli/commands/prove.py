@@ -42,7 +42,7 @@ class _Command(ScriptCommand):
 UNSUPPORTED_FLAGS = {
     "no_python": "--no-python is not supported, because values and tensors cannot be compared: pass a Python "
     "script, or -m MODULE",
-    "log_dir": "--log-dir is not supported, because prove creates three run directories: use --keep DIR",
+    "log_dir": "--log-dir is not supported, because prove creates several run directories: use --keep DIR",
     "nnodes": "--nnodes is not supported, because prove runs on one machine: use --ranks N",
     "max_restarts": "--max-restarts is not supported, because prove injects a fixed set of faults: use --spares N",
 }
@@ -60,7 +60,7 @@ def prove(
     spares: Annotated[int, Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
     limit: Annotated[float | None, Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]")] = None,
-    keep: Annotated[Path | None, Option(metavar="DIR", help="Keep the three run directories in this directory.")] = None,
+    keep: Annotated[Path | None, Option(metavar="DIR", help="Keep the run directories in this directory.")] = None,
     as_json: Annotated[bool, Option("--json", help="Print the result as JSON.")] = False,
     module: Annotated[bool, Option("-m", "--module", help="Run SCRIPT as a Python module, like python -m.")] = False,
     no_python: Annotated[bool, Option("--no-python", "--no_python", hidden=True)] = False,

@@ -1,4 +1,4 @@
-"""The directory that holds the three runs of `keepstep prove`."""
+"""The directory that holds the runs of `keepstep prove`."""
 
 from __future__ import annotations
 

@@ -83,7 +83,7 @@ def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("prove -m no_such_module.train", "there is no module no_such_module.train"),
         ("prove -m folder.train", "folder has no train"),
         ("prove --no-python train.py", "pass a Python script, or -m MODULE"),
-        ("prove --log-dir logs train.py", "three run directories: use --keep DIR"),
+        ("prove --log-dir logs train.py", "several run directories: use --keep DIR"),
         ("prove --nnodes 2 train.py", "prove runs on one machine"),
         (
             "prove --max-restarts 2 train.py",
