@@ -149,7 +149,8 @@ class WarmupResultCache:
         elif self._bulk_bytes + size <= ALLOWANCE_BYTES:
             self._bulk_bytes += size
             return True
-        if outputs and outputs[0].is_floating_point() and _autograd_position() != self._autograd_position:
+        has_trained = _is_in_backward() or _autograd_position() != self._autograd_position
+        if has_trained and outputs and outputs[0].is_floating_point():
             return False  # gradients or activations, which a warm-up's own can stand in for
         target = _Target.of(outputs if size > SMALL_BYTES else ())
         if key[0] not in self._previous_sites and self._new_bytes + size <= self._limit_bytes():
@@ -225,7 +226,7 @@ def _call_stack(
             if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
                 break
         frame = frame.f_back
-    return tuple(stack)
+    return None if may_be_model_state and _is_in_backward() else tuple(stack)
 
 
 def _serialize(parts: dict[str, memoryview]) -> bytes:
@@ -253,6 +254,11 @@ def _deserialize(data: bytes) -> dict[str, memoryview]:
 def _autograd_position() -> int:
     """Return a number that grows when the calling thread runs a forward pass with gradients enabled."""
     return int(torch._C._autograd._get_sequence_nr())
+
+
+def _is_in_backward() -> bool:
+    """Ask the engine: a GPU's backward thread has neither autograd's frames nor the script's sequence number."""
+    return bool(torch._C._current_graph_task_id() >= 0)
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:

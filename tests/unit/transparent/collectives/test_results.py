@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 import torch
 
@@ -61,3 +63,29 @@ def test_gradients_that_the_script_reduces_are_not_kept() -> None:
     parameter.sum().backward()
     receive(results, parameter.grad.clone())
     assert results.serialize() == (b"", None)
+
+
+@pytest.mark.parametrize("size_bytes", [4, 32 * KIB], ids=["norms", "buckets"])
+def test_gradient_reductions_on_a_devices_backward_thread_are_not_setup_results(size_bytes: int) -> None:
+    results = WarmupResultCache(lambda: 64 * KIB)
+    kept = []
+
+    def reduce(weight: torch.Tensor) -> None:
+        for _ in range(100):
+            key = results.key("allreduce", size_bytes)
+            kept.append(key is not None and results.reserve(key, size_bytes, [weight.grad]))
+
+    def backward_as_on_a_gpu() -> None:
+        """Have no frame of torch.autograd, and a sequence number that the forward pass has not advanced."""
+        results.clear()
+        engine = torch.autograd.Variable._execution_engine
+        engine.run_backward((loss,), (torch.ones(()),), False, False, (), True, True)
+
+    weight = torch.ones(1, requires_grad=True)
+    weight.register_post_accumulate_grad_hook(reduce)
+    loss = weight.sum()
+    thread = threading.Thread(target=backward_as_on_a_gpu)
+    thread.start()
+    thread.join()
+    assert len(kept) == 100 and sum(kept) * size_bytes <= 16 * KIB
+    assert results.serialize()[1] is None
