@@ -18,6 +18,10 @@ _ENTRY_POINTS = {
     ),
     "deep_ep": ("DeepEP", "Buffer.__init__ ElasticBuffer.__init__ HybridEPBuffer.__init__"),
     "nvshmem.core": ("NVSHMEM", "init"),
+    "transformer_engine.pytorch.module.base": (
+        "Transformer Engine's tensor-parallel overlap",
+        "initialize_ub",
+    ),
 }
 
 _used: list[str] = []

@@ -49,7 +49,10 @@ NOT_REPLAYABLE = (
     "it has no fixed source, or passes tensors by keyword to the group",
     "Use the functions of torch.distributed, and pass src= to recv().",
 )
-CAPTURED = ("it is captured in a CUDA graph", "Keep collectives outside the graph.")
+CAPTURED = (
+    "it is captured in a CUDA graph",
+    "Keep collectives outside the graph. In torchtitan, set training.disable_cuda_graphs.",
+)
 
 
 class Tap:

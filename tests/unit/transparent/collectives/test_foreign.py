@@ -1,0 +1,27 @@
+"""A library that communicates outside the process groups is noticed once the script sets it up."""
+
+import subprocess
+import sys
+
+import pytest
+
+SCRIPT = """
+from keepstep.transparent.collectives import foreign
+
+foreign.install()
+from transformer_engine.pytorch import initialize_ub
+
+assert not foreign.reason()
+assert initialize_ub(8) == 8
+print(foreign.reason())
+"""
+
+
+@pytest.mark.slow
+def test_transformer_engines_overlap_is_noticed_through_its_public_name(tmp_path):
+    package = tmp_path / "transformer_engine" / "pytorch"
+    (package / "module").mkdir(parents=True)
+    (package / "module" / "base.py").write_text("def initialize_ub(size): return size")
+    (package / "__init__.py").write_text("from .module.base import initialize_ub")
+    reason = subprocess.check_output([sys.executable, "-c", SCRIPT], cwd=tmp_path, text=True, timeout=100)
+    assert "communicates through Transformer Engine" in reason
