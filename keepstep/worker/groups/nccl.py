@@ -100,11 +100,17 @@ class NcclFabric(GlooFabric):
 
     def check_device(self) -> None:
         """Call `on_device_error` if the CUDA context has a persistent error."""
+        if (error := self.device_error()) is not None:
+            self.on_device_error(error)
+
+    def device_error(self) -> RuntimeError | None:
+        """Return the persistent error of the CUDA context, if it has one. Does not wait for the device."""
         try:
             if self.device.index is not None:
                 torch.cuda.default_stream(self.device).query()
         except RuntimeError as error:
-            self.on_device_error(error)
+            return error
+        return None
 
     def collect_errors(self) -> None:
         """Record what PyTorch's watchdog has found. Makes no CUDA call."""

@@ -2,20 +2,27 @@
 
 The rules are explicit patterns, so that a classification is easy to explain. CUDA, NCCL and I/O errors are
 hardware errors, a broken gloo connection means a lost peer, and everything else is a script error.
+Scripts and libraries wrap errors, so the exceptions that led to one count too.
 """
 
 from __future__ import annotations
 
 import errno
 import re
+from collections.abc import Iterator
 
 HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV, errno.ESTALE})
-HARDWARE_TEXT = re.compile(
-    r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|uncorrectable ECC|device-side assert|a kernel is stuck", re.I
+HARDWARE_TEXT = re.compile(r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|a kernel is stuck", re.I)
+# How the driver and cuBLAS describe a broken device. Whichever library calls CUDA next adds its own prefix.
+BROKEN_DEVICE_TEXT = re.compile(
+    r"uncorrectable (ECC|NVLink)|unspecified launch failure|the launch timed out|hardware stack error"
+    r"|an illegal (memory access|instruction) was|invalid access of peer GPU memory"
+    r"|CUDA[^:]*: (unknown error|misaligned address)|the function failed to launch on the GPU",
+    re.I,
 )
-# A device-side assert is an index error in the script, and out-of-memory means its batch is too large.
-# Some PyTorch releases end every CUDA error with advice on "device-side assertions".
-SCRIPT_TEXT = re.compile(r"device-side assert\b|out of memory", re.I)
+# An index error in the script. Some PyTorch releases end every CUDA error with advice on "device-side assertions".
+DEVICE_ASSERT_TEXT = re.compile(r"device-side assert\b", re.I)
+OUT_OF_MEMORY_TEXT = re.compile(r"out of memory", re.I)  # the script's batch is too large
 # What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
 AFTER_ABORT_TEXT = re.compile(r"device-side assert\b|illegal memory access|launch failure|peer", re.I)
 PEER_TEXT = re.compile(
@@ -50,10 +57,46 @@ def is_invalid_argument(error: BaseException) -> bool:
 
 
 def is_hardware(error: BaseException) -> bool:
-    """Return whether `error` indicates a hardware fault."""
+    """Return whether `error`, or an exception that led to it, indicates a hardware fault."""
+    return hardware_cause(error) is not None
+
+
+def hardware_cause(error: BaseException, device_error: Exception | None = None) -> BaseException | None:
+    """Return the evidence that a hardware fault has caused `error`, or None.
+
+    Args:
+        device_error: The exception with which the GPU has just answered a query.
+    """
+    if isinstance(error, KeyboardInterrupt):
+        return None
+    chain = [link for link in _chain_of(error) if isinstance(link, RuntimeError | OSError)]
+    # After an assert, every library fails in its own words.
+    if any(DEVICE_ASSERT_TEXT.search(str(link)) for link in (*chain, device_error)):
+        return None
+    if device_error is not None and BROKEN_DEVICE_TEXT.search(str(device_error)):
+        return device_error
+    return next(filter(_describes_hardware, chain), None)
+
+
+def _chain_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield `error` and the exceptions that led to it, also those that `from None` hides."""
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()
+    while pending:
+        link = pending.pop()
+        if link is None or id(link) in seen:
+            continue
+        seen.add(id(link))
+        yield link
+        pending += [link.__context__, link.__cause__]
+        if isinstance(link, BaseExceptionGroup):
+            pending += link.exceptions
+
+
+def _describes_hardware(error: RuntimeError | OSError) -> bool:
     if isinstance(error, OSError):
         return error.errno in HARDWARE_ERRNO
     text = str(error)
-    if isinstance(error, RuntimeError) and HARDWARE_TEXT.search(text):
-        return not SCRIPT_TEXT.search(text)
-    return False
+    if OUT_OF_MEMORY_TEXT.search(text):
+        return False
+    return bool(HARDWARE_TEXT.search(text) or BROKEN_DEVICE_TEXT.search(text))

@@ -15,6 +15,8 @@ from types import TracebackType
 from typing import Any
 
 CANNOT_OPEN = 2  # Python's own exit code for a missing script
+# Called with the exception or non-zero exit that ends the script. Unlike `sys.excepthook`, no script replaces them.
+failure_hooks: list[Callable[[BaseException], None]] = []
 
 _PR_SET_MM, _PR_SET_MM_MAP = 35, 14
 _MAP_FIELDS = (
@@ -124,18 +126,27 @@ def _guarded(work: Callable[[], object], on_end: Callable[[bool], None]) -> None
     try:
         work()
     except SystemExit as end:
-        on_end(end.code in (None, 0))
+        succeeded = end.code in (None, 0)
+        if not succeeded:
+            _run_failure_hooks(end)
+        on_end(succeeded)
         raise
     except BaseException as error:
         error.__traceback__ = _script_frames(error.__traceback__)
         sys.excepthook(type(error), error, error.__traceback__)
         sys.stderr.flush()
+        _run_failure_hooks(error)
         on_end(False)
         if isinstance(error, KeyboardInterrupt):  # Python ends itself with SIGINT, after its normal shutdown
             sys.excepthook = lambda *_: None
             raise
         sys.exit(1)
     on_end(True)
+
+
+def _run_failure_hooks(error: BaseException) -> None:
+    for hook in failure_hooks:
+        hook(error)
 
 
 def _script_frames(trace: TracebackType | None) -> TracebackType | None:

@@ -19,7 +19,7 @@ from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import error_classifier, mode
+from keepstep.worker.process import error_classifier, mode, script_runner
 from keepstep.worker.process.error_origin import at_script_line, is_internal
 from keepstep.worker.process.exit_status import install_status_writer
 from keepstep.worker.session.progress import LoopProgress
@@ -68,8 +68,10 @@ class ExitHooks:
         self._session = session
         self._progress = progress
         self._failed = False
+        self._pid = os.getpid()
         self._previous_hook = sys.excepthook
         sys.excepthook = self._on_exception
+        script_runner.failure_hooks.append(self._on_script_failure)
         atexit.register(self._on_exit)
         self._stacks = _register_stacks()
         _trace_crashes()
@@ -112,7 +114,26 @@ class ExitHooks:
             groups.abort(failure)  # DDP raises a lost peer's error itself, outside the protected loop
             session.await_restart()
         self._previous_hook(kind, error, trace)
-        hardware = error_classifier.is_hardware(error)
+        self._report_failure(error, self._hardware_cause(error))
+
+    def _on_script_failure(self, error: BaseException) -> None:
+        """Report a hardware fault that has bypassed the exception hook. Hydra turns errors into `sys.exit(1)`."""
+        if self._failed or os.getpid() != self._pid or self._progress.final_barriers:
+            return
+        if (cause := self._hardware_cause(error)) is not None:
+            self._report_failure(error, cause)
+
+    def _hardware_cause(self, error: BaseException) -> BaseException | None:
+        fabric = self._session.fabric
+        # A forked child cannot use CUDA.
+        if isinstance(fabric, NcclFabric) and os.getpid() == self._pid:
+            return error_classifier.hardware_cause(error, fabric.device_error())
+        return error_classifier.hardware_cause(error)
+
+    def _report_failure(self, error: BaseException, hardware_cause: BaseException | None) -> None:
+        """Report the exception that ends the script, or exit if a replacement can take over."""
+        session = self._session
+        hardware = hardware_cause is not None
         internal = not hardware and not session.groups.failed and is_internal(error)
         if internal and not isinstance(error, ProtectionError):
             session.log(INTERNAL)
@@ -132,7 +153,7 @@ class ExitHooks:
                 else "user code outside a step raised an exception after an aborted step"
             )
             session.terminate(reason, status=EXIT_PEER_LOST)
-        self._report(error, hardware=hardware, internal=internal)
+        self._report(hardware_cause or error, hardware=hardware, internal=internal)
 
     def device_failed(self, error: Exception) -> NoReturn:
         """Exit from any thread, because this process can no longer use its GPU."""
