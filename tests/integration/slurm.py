@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,7 +31,7 @@ CredType=cred/munge
 SlurmUser=root
 SlurmdUser=root
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool/%n
+SlurmdSpoolDir={spool}/%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd.%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
@@ -116,7 +117,10 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
     folder.chmod(0o755)
     lock = socket.socket(socket.AF_UNIX)
     first = _reserve_ports(lock)
+    # Job steps have their sockets there, whose paths are limited to 108 bytes.
+    spool = tempfile.mkdtemp(prefix="slurm-")
     text = CONFIG.format(
+        spool=spool,
         folder=folder,
         port=first,
         first=first + 1,
@@ -130,8 +134,7 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
     for number in range(GPUS):
         (folder / f"gpu{number}").symlink_to(("/dev/null", "/dev/zero")[number])
     (folder / "gres.conf").write_text(f"Name=gpu Type={GPU_TYPE} File={folder}/gpu[0-{GPUS - 1}]\n")
-    for name in ("state", "spool"):
-        (folder / name).mkdir()
+    (folder / "state").mkdir()
     key = folder / "munge.key"
     key.write_bytes(os.urandom(1024))
     key.chmod(0o400)
@@ -173,6 +176,7 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
                 daemon.wait(5)
             daemon.kill()
             daemon.wait()
+        shutil.rmtree(spool, ignore_errors=True)
         lock.close()
 
 
