@@ -13,8 +13,9 @@ import sys
 from typing import Any
 
 SCHEDULES = "torch.distributed.pipelining.schedules"
+LOSSES = "_internal_losses"
 # Containers that a complete step leaves empty. Not every schedule or release has each.
-SCHEDULE_LEFTOVERS = ("_internal_losses", "fwd_recv_ops", "bwd_recv_ops", "unshard_ops", "unsharded_stages")
+SCHEDULE_LEFTOVERS = (LOSSES, "fwd_recv_ops", "bwd_recv_ops", "unshard_ops", "unsharded_stages")
 STAGE_RECEIVES = ("args_recv_info", "grad_recv_info")
 INTERRUPTED = "_keepstep_interrupted"
 
