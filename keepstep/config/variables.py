@@ -16,6 +16,7 @@ BESIDES_SETTINGS = (
 )
 # Set by Keepstep for its child processes, or by its tools for the jobs that they start.
 INTERNAL = (
+    *("BASELINE_DIR", "FINGERPRINT_CALLS"),
     *("BOOTSTRAP", "DRY_RUN", "FAULTS", "FAULT_SEED", "FILL", "FIXED_RANK", "LOCAL_RANK_IS_VIRTUAL"),
     *("NCCL_ERROR_HANDLING_DEFAULT", "PAGE", "RESUME", "SOCKET", "STACKS", "WORKER"),
     *("IDENTITY_PIPE", "LAUNCHER_VARIABLES", "NUM_GPUS_GIVEN", "RECORD_INPUTS", "SELF_TEST", "WRAPPER"),

@@ -36,7 +36,10 @@ from keepstep.tools.prove.view import ProveView
 NO_LIMIT_S = 30 * 86_400.0
 # The default time limit with faults: a constant plus a multiple of the baseline's duration.
 FAULT_RUN_LIMIT_S, FAULT_RUN_LIMIT_FACTOR = 300.0, 10.0
-RUNS = ("undisturbed-1", "undisturbed-2", "with-faults", "torchrun")
+BASELINE_RUNS = ("undisturbed-1", "undisturbed-2")
+TORCHRUN_RUN = "torchrun"
+FAULT_RUN = "with-faults"
+RUNS = (*BASELINE_RUNS, TORCHRUN_RUN, FAULT_RUN)
 SHOWN_PREFIXES = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
 
 
@@ -128,7 +131,7 @@ class FinishedRun:
 def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
     """Execute the runs that are needed. Raises Inconclusive if one fails independently of the faults."""
     baselines = [
-        _run_baseline(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)
+        _run_baseline(request, folder / name, view, number) for number, name in enumerate(BASELINE_RUNS, 1)
     ]
     first, second = (run.record for run in baselines)
     proof = Proof(steps=first.steps, injections=[Injection(fault=fault) for fault in request.faults])
@@ -149,9 +152,9 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
         proof.identical = False
         return proof
     view.begin("with faults", first.steps)
-    faulted = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
+    faulted = _run(request, folder / FAULT_RUN, view, limit_s=limit_s, faults=request.faults)
     proof.incidents = faulted.incidents
-    proof.injections = find_injections(request.faults, folder / RUNS[2], faulted.incidents)
+    proof.injections = find_injections(request.faults, folder / FAULT_RUN, faulted.incidents)
     twice = recomputation(faulted.record.lines)
     proof.recomputed_steps = max(twice.recomputed_steps, _sum(faulted.incidents, "steps_recomputed"))
     proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(faulted.incidents, "steps_lost"))
@@ -167,7 +170,7 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
         )
     else:
         proof.first_difference = _compare(first, faulted.record, deaths(faulted.incidents))
-    proof.suspects = read_suspects(folder / RUNS[0], folder / RUNS[2])
+    proof.suspects = read_suspects(folder / BASELINE_RUNS[0], folder / FAULT_RUN)
     if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
     elif all(injection.injected for injection in proof.injections):
@@ -179,7 +182,7 @@ def _compare_with_torchrun(
     request: ProofRequest, folder: Path, view: ProveView, proof: Proof, limit_s: float
 ) -> None:
     """Record in `proof` whether the first baseline equals a run without Keepstep."""
-    protected = RunRecord(folder / RUNS[0] / "calls")
+    protected = RunRecord(folder / BASELINE_RUNS[0] / "calls")
     protected.poll()
     if not protected.digests:  # only transparent mode writes these
         return
@@ -195,7 +198,7 @@ def _compare_with_torchrun(
     command = [*(["-m"] if request.module else []), request.script, *request.args]
     try:
         record = record_under_torchrun(
-            command, folder / RUNS[3], ranks=request.ranks, limit_s=limit_s, is_enough=is_enough
+            command, folder / TORCHRUN_RUN, ranks=request.ranks, limit_s=limit_s, is_enough=is_enough
         )
     except JobFailed as error:  # a script may need the variables that Keepstep sets
         proof.torchrun_error = str(error)
@@ -242,7 +245,7 @@ def _run(
         run_dir=run_dir,
         environment={
             "KEEPSTEP_FINGERPRINT": "steps",
-            "KEEPSTEP_FINGERPRINT_CALLS": str(request.max_steps) if run_dir.name == RUNS[0] else "",
+            "KEEPSTEP_FINGERPRINT_CALLS": str(request.max_steps) if run_dir.name == BASELINE_RUNS[0] else "",
             "KEEPSTEP_FAULTS": json.dumps([str(fault) for fault in faults]),
             "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that signal handlers save nothing for the next run
         },

@@ -18,6 +18,8 @@ from keepstep.tools.prove.record import RunRecord
 
 # An agent gives its workers the same defaults, and both can change a result.
 WORKER_DEFAULTS = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+# Marks the processes of one run. Those of a fork server, or whose parent has exited, are not torchrun's descendants.
+FOLDER_VARIABLE = "KEEPSTEP_BASELINE_DIR"
 
 
 def record_under_torchrun(
@@ -50,10 +52,10 @@ def record_under_torchrun(
             stdin=subprocess.DEVNULL,
             stdout=console,
             stderr=subprocess.STDOUT,
-            env=WORKER_DEFAULTS | os.environ,
+            env=WORKER_DEFAULTS | os.environ | {FOLDER_VARIABLE: str(folder)},
             start_new_session=True,
         )
-        unfinished.callback(_kill, process)
+        unfinished.callback(_kill, process, folder)
     try:
         deadline_s = time.monotonic() + limit_s
         while time.monotonic() < deadline_s:
@@ -66,16 +68,14 @@ def record_under_torchrun(
             time.sleep(POLL_S)
         raise JobFailed(f"under torchrun, the script did not finish within {limit_s:.0f} s")
     finally:
-        _kill(process)
+        _kill(process, folder)
 
 
-def _kill(torchrun: subprocess.Popen[bytes]) -> None:
+def _kill(torchrun: subprocess.Popen[bytes], folder: Path) -> None:
     """End the job with SIGKILL, so that the script's signal handlers save nothing for the next run."""
-    if torchrun.poll() is not None:
-        return
-    launcher = psutil.Process(torchrun.pid)
-    launcher.suspend()  # it would send SIGTERM to the other ranks when the first one dies
-    for process in (*launcher.children(recursive=True), launcher):
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.kill()
+    torchrun.kill()  # first, because it would send SIGTERM to the other ranks when one dies
     torchrun.wait(END_GRACE_S)
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
+            if process.environ().get(FOLDER_VARIABLE) == str(folder):
+                process.kill()

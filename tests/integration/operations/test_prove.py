@@ -17,6 +17,7 @@ import pytest
 
 from keepstep.tools.prove.compare import first_difference
 from keepstep.tools.prove.faults import deaths
+from tests.support.waiting import wait_until
 from tests.unit.tools.prove_records import read_record
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "train.py"
@@ -126,6 +127,11 @@ def test_endless_script_is_stopped_after_the_last_fault(
     assert not (tmp_path / "saved").exists()
     assert "--compare-steps 0 for the whole run" in output
     assert result["equals_torchrun"] is (True if script is ENDLESS else None)
+    wait_until(
+        lambda: all(process.info["cwd"] != str(tmp_path) for process in psutil.process_iter(["cwd"])),
+        30,
+        "the processes of all runs to end",
+    )
 
 
 # At the step in its argument, it behaves differently without Keepstep.
