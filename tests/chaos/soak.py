@@ -124,6 +124,7 @@ def _launch(plan: JobPlan, run_dir: Path, more: list[str], *, spares: int, fault
         environment={
             "KEEPSTEP_FINGERPRINT": "1",
             "KEEPSTEP_FAULTS": faults,
+            "KEEPSTEP_MAX_RESTARTS": "1000",
             "OMP_NUM_THREADS": "1",
         },
     )

@@ -186,7 +186,7 @@ def run_scenarios(
         ranks=ranks,
         spares=spares,
         run_dir=result.run_dir,
-        environment=environment(KEEPSTEP_FAULTS=quoted, PATH=path),
+        environment=environment(KEEPSTEP_FAULTS=quoted, KEEPSTEP_MAX_RESTARTS="1000", PATH=path),
     ) as job:
         try:
             _drive(job, result, scheduled, baseline, permit, until, "hot" if symmetric else "warm")

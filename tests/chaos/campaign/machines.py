@@ -23,7 +23,7 @@ from tests.support.network import Network
 SCRIPTS = Path(__file__).parent / "scripts"
 SPARES = 2
 OPERATOR = "op"  # the host from which the controller is queried
-OPTIONS = ("--takeover-timeout=4", "--checkpoint-every=5s", "--drill-interval=15s")
+OPTIONS = ("--takeover-timeout=4", "--max-restarts=1000", "--checkpoint-every=5s", "--drill-interval=15s")
 
 Repair = Callable[[], None]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from collections import Counter
 from pathlib import Path
@@ -50,10 +51,11 @@ class LifeCycle:
         folder = tmp_path_factory.mktemp(cls.__name__)
         baseline = run_baseline(folder / "baseline", cls.baseline_job(folder))
         job = dataclasses.replace(cls.job, checkpoints=folder / "checkpoints")
-        after_stop = cls.plan.index(cls.stop()) + 1
-        first = run_protected(folder / "first", job, cls.plan[:after_stop])
+        plan = copy.deepcopy(cls.plan)  # `Drills` has state, and several classes may inherit one plan
+        after_stop = plan.index(cls.stop()) + 1
+        first = run_protected(folder / "first", job, plan[:after_stop])
         assert not first.pending, first.describe()
-        resumed = run_protected(folder / "resumed", job, cls.plan[after_stop:], after=first)
+        resumed = run_protected(folder / "resumed", job, plan[after_stop:], after=first)
         assert not resumed.pending, resumed.describe()
         return LifeCycleRuns(folder=folder, baseline=baseline, first=first, resumed=resumed)
 

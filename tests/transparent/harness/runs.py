@@ -22,6 +22,7 @@ from tests.transparent.harness.plan import Call, Kill, Stop
 POLL_S = 0.1
 MESSAGE_BYTES = 4096
 MESSAGE_TIMEOUT_S = 30.0
+DEFAULT_RESTART_BUDGET = 3  # recoveries without a spare; see docs/guides/spares.md
 
 # Each test process has its own baselines, because its jobs share the hash seed of its prefork servers.
 _baselines: dict[str, Outcome] = {}
@@ -59,6 +60,10 @@ def run_protected(
     if after is not None:
         folder.mkdir(parents=True)
         (folder / "outputs").symlink_to(after.outputs.resolve())
+    # Kills follow each other faster than a new spare starts, so each may count against the budget.
+    kills = sum(isinstance(entry, Kill) for entry in plan)
+    if kills > DEFAULT_RESTART_BUDGET and "--max-restarts" not in job.options:
+        job = dataclasses.replace(job, options=(*job.options, "--max-restarts", str(kills * job.ranks)))
     return _run(folder, job, Launch.start_keepstep, plan, seed)
 
 
