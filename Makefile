@@ -138,8 +138,29 @@ test: test-quick
 test-quick: venv
 	$(call RUN_LANES,quick,quick,2)
 
-$(PLAIN_LANES:%=test-%): test-%: venv
-	$(call RUN_LANES,$*,$*,3)
+test-slow: venv
+	$(call RUN_LANES,slow,slow,3)
+
+test-recovery: venv
+	$(call RUN_LANES,recovery,recovery,3)
+
+test-cluster: venv
+	$(call RUN_LANES,cluster,cluster,3)
+
+test-operations: venv
+	$(call RUN_LANES,operations,operations,3)
+
+test-compat: venv
+	$(call RUN_LANES,compat,compat,3)
+
+test-chaos: venv
+	$(call RUN_LANES,chaos,chaos,3)
+
+test-transparent: venv
+	$(call RUN_LANES,transparent,transparent,3)
+
+test-schedulers: venv
+	$(call RUN_LANES,schedulers,schedulers,3)
 
 test-plain: venv
 	$(call RUN_LANES,plain,$(PLAIN_LANES),3)

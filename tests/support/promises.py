@@ -12,7 +12,7 @@ CASE = re.compile(r"`([\w/]+\.py::[^`]+)`")
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
+class PromiseProof:
     """A promise or a supported library, and one test that proves it.
 
     Attributes:
@@ -34,7 +34,7 @@ class Proof:
 
 
 @functools.cache
-def read_proofs(root: Path) -> tuple[Proof, ...]:
+def read_proofs(root: Path) -> tuple[PromiseProof, ...]:
     """Return the cases of every table whose last column is "Test".
 
     Raises:
@@ -50,7 +50,7 @@ def read_proofs(root: Path) -> tuple[Proof, ...]:
             cases = CASE.findall(row)
             if not cases:
                 raise ValueError(f"{PAGE}: '{claim}' has no case. Name one as `FILE.py::TEST`")
-            proofs += [Proof(claim, f"tests/{case}") for case in cases]
+            proofs += [PromiseProof(claim, f"tests/{case}") for case in cases]
     for proof in proofs:
         if not (root / proof.path).is_file():
             raise ValueError(proof.describe_missing())

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support import lanes
 from tests.support.distribution import sort_longest_first, unit
-from tests.support.promises import Proof, read_proofs
+from tests.support.promises import PromiseProof, read_proofs
 
 GATE = "gate"
 EXTENDED = "extended"
@@ -114,5 +114,5 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def _proof_of(item: pytest.Item) -> Proof | None:
+def _proof_of(item: pytest.Item) -> PromiseProof | None:
     return next((proof for proof in read_proofs(item.config.rootpath) if proof.includes(item.nodeid)), None)

@@ -69,9 +69,9 @@ def hardware_cause(error: BaseException, device_error: Exception | None = None) 
     """
     if isinstance(error, KeyboardInterrupt):
         return None
-    chain = [link for link in _chain_of(error) if isinstance(link, RuntimeError | OSError)]
+    chain = [cause for cause in _chain_of(error) if isinstance(cause, RuntimeError | OSError)]
     # After an assert, every library fails in its own words.
-    if any(DEVICE_ASSERT_TEXT.search(str(link)) for link in (*chain, device_error)):
+    if any(DEVICE_ASSERT_TEXT.search(str(cause)) for cause in (*chain, device_error)):
         return None
     if device_error is not None and BROKEN_DEVICE_TEXT.search(str(device_error)):
         return device_error
@@ -83,14 +83,14 @@ def _chain_of(error: BaseException) -> Iterator[BaseException]:
     pending: list[BaseException | None] = [error]
     seen: set[int] = set()
     while pending:
-        link = pending.pop()
-        if link is None or id(link) in seen:
+        cause = pending.pop()
+        if cause is None or id(cause) in seen:
             continue
-        seen.add(id(link))
-        yield link
-        pending += [link.__context__, link.__cause__]
-        if isinstance(link, BaseExceptionGroup):
-            pending += link.exceptions
+        seen.add(id(cause))
+        yield cause
+        pending += [cause.__context__, cause.__cause__]
+        if isinstance(cause, BaseExceptionGroup):
+            pending += cause.exceptions
 
 
 def _describes_hardware(error: RuntimeError | OSError) -> bool:

@@ -1,7 +1,8 @@
+"""The warm-up sees the files as the rank saw them at its start, plus caches and prepared data."""
+
 import pytest
 
 pytestmark = pytest.mark.slow
-"""The warm-up sees the files as the rank saw them at its start, plus caches and prepared data."""
 
 RANK = """
 import zipfile
