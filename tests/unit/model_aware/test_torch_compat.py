@@ -41,6 +41,7 @@ OPTIONAL_ATTRIBUTES = {
     "_pin_memory_thread",
     "_pin_memory_thread_done_event",
     "_st_info",
+    *("_stage", "_stages"),  # a pipeline schedule has one of the two; see parallel/test_pipelines.py
 }
 
 
