@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries
 from tests.transparent.harness import (
     JobDescription,
     Kill,
     Stop,
     assert_continues,
+    assert_equivalent,
     check,
     random_kills,
     run_baseline,
@@ -58,7 +61,10 @@ def test_job_that_is_stopped_during_a_save_completes_it_when_resumed(tmp_path):
 
 def test_random_kills_leave_every_checkpoint_whole(tmp_path):
     job = JobDescription(SCRIPTS / "frequent_saves.py", ranks=3, volatile=("*.metadata",))
-    files = check(tmp_path, job, random_kills(6, steps=60, ranks=3)).files()
+    baseline = run_baseline(tmp_path / "baseline", dataclasses.replace(job, arguments=["--wait"]))
+    outcome = run_protected(tmp_path / "protected", job, random_kills(6, steps=60, ranks=3))
+    assert_equivalent(baseline, outcome)
+    files = outcome.files()
     assert sum(name.endswith(".metadata") for name in files) == 42 and "final/keys-2" in files
 
 
