@@ -11,6 +11,7 @@ import pytest
 
 from keepstep.worker.groups.gloo import HOLD_S
 from tests.transparent.harness import Call, JobDescription, Kill, run_protected
+from tests.transparent.harness.drills import Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -36,7 +37,8 @@ def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
 
     # The collector is off from step 20, so nothing is freed by chance.
     measure = Call(20, count, pace_s=60.0)
-    plan = [*[Kill(20)] * 5, measure, *[Kill(20)] * 15, measure]
+    # The first drills come first: one that waits for the held job keeps a connection to its rank.
+    plan = [Drills(), *[Kill(20)] * 5, measure, *[Kill(20)] * 15, measure]
     outcome = run_protected(
         tmp_path, JobDescription("resources.py", ["ddp", "130", "64"], timeout_s=550.0), plan
     )
