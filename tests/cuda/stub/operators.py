@@ -73,11 +73,20 @@ def _begin_kernel(index: int) -> None:
             torch.cuda.current_stream().query()  # raises the error as PyTorch reports it
 
 
+def _wait_for_stream(index: int) -> None:
+    """Wait without the GIL. PyTorch's blocking copies release it, but `call_boxed` does not."""
+    with torch.cuda.device(index):
+        library.stub_wait_for_stream(ctypes.c_void_p(torch._C._cuda_getCurrentRawStream(index)))
+
+
 def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
     with torch._C.DisableTorchFunction():
         if not isinstance(source, torch.Tensor):
             return target.fill_(source)  # the dispatcher unwraps Python numbers
         if not (target.is_cuda and source.is_cuda):
+            on_device, on_host = (target, source) if target.is_cuda else (source, target)
+            if not (non_blocking and on_host.is_pinned()):
+                _wait_for_stream(on_device.device.index)
             return _native_copy.call_boxed(
                 torch.DispatchKeySet(torch.DispatchKey.CUDA), target, source, non_blocking
             )

@@ -151,6 +151,8 @@ cudaError_t stub_begin_kernel(cudaStream_t stream) {
   return any_stuck(tasks) ? use_context() : wait_for(tasks);
 }
 
+void stub_wait_for_stream(cudaStream_t stream) { block_host(pending(stream)); }
+
 void stub_launch_stuck_kernel(cudaStream_t stream) {
   auto task = std::make_shared<Task>();
   task->stuck = true;
