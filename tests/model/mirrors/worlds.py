@@ -10,6 +10,7 @@ from keepstep.core.types import RecoveryPlan, Vote
 from keepstep.core.worker.events import UpdateTorn
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.recovery_plan import compute_plan
+from tests.model.mirrors.blocked import BlockedModel, BlockedRules, BlockedWorld
 from tests.model.mirrors.direct import DirectModel, DirectRules, DirectWorld
 from tests.model.mirrors.model import MirrorModel, MirrorRules, MirrorWorld
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingWorld
@@ -36,6 +37,8 @@ NODE_LOSS = ParkingWorld(shards="ab", segment=UNREPLICATED.segment, steps=2)
 PARKED_CRASH = replace(NODE_LOSS, steps=1, crash=1)
 DIRECT = DirectWorld(shards="aa", segment=SMALL.segment, steps=2, crash=1)
 DIRECT_SHARDS = DirectWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
+BLOCKED_SHARD = BlockedWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
+BUSY_LAST_COPY = BlockedWorld(shards="aa", segment=SMALL.segment, crash=1, blocks_end=True)
 
 AnyWorld = MirrorWorld | TransparentWorld
 QUICK: dict[str, AnyWorld] = {
@@ -57,8 +60,15 @@ QUICK: dict[str, AnyWorld] = {
     "direct: replicas, a crash": DIRECT,
     "direct: replicas, a spurious failure": replace(DIRECT, crash=0, flaky=1),
     "direct: mirrored shards, a crash": DIRECT_SHARDS,
+    "blocked: mirrored shards, a crash": BLOCKED_SHARD,
+    "blocked: the last copy, for a while": BUSY_LAST_COPY,
+    "blocked: the last copy, for good": replace(BUSY_LAST_COPY, blocks_end=False),
 }
 FULL: dict[str, AnyWorld] = {
+    "blocked: mirrored shards, a stuck collective": replace(
+        BLOCKED_SHARD, steps=2, crash=0, flaky=1, blocks=2
+    ),
+    "blocked: three replicas, a crash": replace(BUSY_LAST_COPY, shards="aaa", blocks=2),
     "direct: replicas, a crash, every phase": replace(DIRECT, fine=True),
     "direct: replicas, two crashes": replace(DIRECT, steps=1, crash=2),
     "direct: three replicas, a crash": replace(DIRECT, shards="aaa", steps=1),
@@ -89,6 +99,7 @@ _KINDS = {
     TransparentWorld: (TransparentMirrorModel, TransparentMirrorRules),
     ParkingWorld: (ParkingModel, ParkingRules),
     DirectWorld: (DirectModel, DirectRules),
+    BlockedWorld: (BlockedModel, BlockedRules),
 }
 
 
@@ -158,6 +169,8 @@ MUTANTS = {
     "stay in barrier": _without(NODE_LOSS, "is lost although", stay_in_barrier=False),
     "stash before the vote": _without(DIRECT, "is lost although", park_early=False),
     "read replica": _without(DIRECT, "is lost although", read_replica=False),
+    "end blocked": _without(BLOCKED_SHARD, "training does not resume", end_blocked=False),
+    "spare last copy": _without(BUSY_LAST_COPY, "is lost although", spare_last_copy=False),
     "index last": replace(_without(PARKED_CRASH, "incomplete parked tensors", index_last=False), slow=True),
     "keep parked": replace(_without(PARKED_CRASH, "is lost although", keep_parked=False), slow=True),
 }
