@@ -14,7 +14,7 @@
 #include <utility>
 
 Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations, stub_kernels;
-Variable stub_launch_blocks, stub_queries_after_abort;
+Variable stub_launch_blocks, stub_queries_after_abort, stub_lose_operation;
 
 using namespace stub;
 namespace fs = std::filesystem;
@@ -35,11 +35,14 @@ thread_local int group_depth = 0;
 thread_local std::vector<Operation> group;
 
 // Setup completes when all ranks have joined. Two ranks must not share a GPU.
-void connect_ranks(ncclComm_t comm, char gpu) try {
-  std::set<char> gpus;
-  for (int peer = 0; peer < comm->size; peer++) comm->post("init", peer, &gpu, 1);
+void connect_ranks(ncclComm_t comm, int index) try {
+  const char* node = getenv("KEEPSTEP_NODE");
+  std::string gpu = std::to_string(index) + " " + (node ? node : "");
+  gpu.resize(256);
+  std::set<std::string> gpus;
+  for (int peer = 0; peer < comm->size; peer++) comm->post("init", peer, gpu.data(), gpu.size());
   for (int peer = 0; peer < comm->size; peer++)
-    comm->receive("init", peer, 1, [&](const char* other) { gpus.insert(*other); });
+    comm->receive("init", peer, gpu.size(), [&](const char* other) { gpus.emplace(other, gpu.size()); });
   ncclResult_t expected = ncclInProgress;
   comm->state.compare_exchange_strong(expected, std::ssize(gpus) == comm->size ? ncclSuccess : ncclInvalidUsage);
 } catch (Aborted) {
@@ -47,7 +50,8 @@ void connect_ranks(ncclComm_t comm, char gpu) try {
 
 void execute(const Operation& operation, int64_t latency_ms) try {
   auto due = std::chrono::steady_clock::now() + std::chrono::milliseconds(latency_ms);
-  operation.comm->await([&] { return std::chrono::steady_clock::now() >= due; });
+  bool is_lost = stub_lose_operation.exchange(0);
+  operation.comm->await([&] { return !is_lost && std::chrono::steady_clock::now() >= due; });
   if (stub_collective_cuda_error) stub_cuda_error = stub_collective_cuda_error.load();
   else operation.body();
 } catch (Aborted) {

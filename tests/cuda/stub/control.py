@@ -1,4 +1,4 @@
-"""Fault switches and counters of the stub. All of them apply to the calling process only."""
+"""Fault switches and counters of the stub. They apply to the calling process only, except for `break_gpu`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import torch
 
 ECC_ERROR, ILLEGAL_ADDRESS, DEVICE_ASSERT = 214, 700, 710  # cudaError_t
+NVLINK_ERROR, LAUNCH_FAILURE = 220, 719
 NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6  # ncclResult_t
 
 GARBAGE = 0x5A  # each byte that an aborted operation leaves behind, or passes to its peers
@@ -50,6 +51,17 @@ def inject_cuda_error_in_collective(code: int = ECC_ERROR) -> None:
     variable("collective_cuda_error").value = code
 
 
+def break_gpu() -> None:
+    """Like `inject_cuda_error`, but also for later processes of this job and node that use the current GPU."""
+    library.stub_break_device()
+    inject_cuda_error()
+
+
+def lose_next_collective() -> None:
+    """Make the next NCCL operation stand still, without an error, until its communicator is aborted."""
+    variable("lose_operation").value = 1
+
+
 def inject_nccl_error(code: int = NCCL_REMOTE_ERROR) -> None:
     """Put all existing communicators into an asynchronous error state. New communicators work."""
     library.stub_fail_communicators(code)
@@ -57,7 +69,24 @@ def inject_nccl_error(code: int = NCCL_REMOTE_ERROR) -> None:
 
 def launch_stuck_kernel() -> None:
     """Queue a kernel that never finishes on the current stream. An NCCL abort does not end it."""
-    library.stub_launch_stuck_kernel(ctypes.c_void_p(torch.cuda.current_stream().cuda_stream))
+    library.stub_launch_stuck_kernel(_current_stream())
+
+
+def launch_slow_kernel(duration_s: float) -> None:
+    """Queue a kernel of this duration on the current stream."""
+    library.stub_launch_slow_kernel(_current_stream(), int(1000 * duration_s))
+
+
+def fill_launch_queue(*, holding_gil: bool) -> None:
+    """Launch one empty kernel more than the current stream's queue holds, which blocks while the stream does.
+
+    The launchers of Inductor and flash-attn hold the GIL, and those of ATen and Triton do not.
+    """
+    (ctypes.PyDLL(None) if holding_gil else library).stub_fill_launch_queue(_current_stream())
+
+
+def _current_stream() -> ctypes.c_void_p:
+    return ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
 
 
 def gpus_with_context() -> list[int]:

@@ -76,6 +76,13 @@ cudaError_t check_device(int index) {
   return cudaSuccess;
 }
 
+// This file exists if the current GPU is broken. All nodes of all jobs share the folder.
+std::string broken_marker() {
+  auto variable = [](const char* name) { return std::string(getenv(name) ? getenv(name) : ""); };
+  return variable("CUDA_STUB_DIR") + "/broken-" + variable("KEEPSTEP_JOB") + "-" + variable("KEEPSTEP_NODE") + "-" +
+         std::to_string(physical_device());
+}
+
 CUresult unsupported_driver_call() { return CUDA_ERROR_NOT_SUPPORTED; }
 
 }  // namespace
@@ -129,9 +136,13 @@ cudaError_t cudaGetDevice(int* index) {
 cudaError_t cudaSetDevice(int index) {
   TRY(check_device(index));
   device = index;
-  stub_contexts |= int64_t{1} << physical_device();
+  int64_t context = int64_t{1} << physical_device();
+  bool is_new = !(stub_contexts.fetch_or(context) & context);
+  if (is_new && !access(broken_marker().c_str(), F_OK)) stub_cuda_error = cudaErrorECCUncorrectable;
   return cudaSuccess;
 }
+
+void stub_break_device() { close(creat(broken_marker().c_str(), 0600)); }
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
   TRY(check_device(index));

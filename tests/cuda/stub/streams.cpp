@@ -16,6 +16,8 @@ struct CUstream_st {
   int device = 0;
   int priority = 0;
   stub::Tasks tasks;
+  int queued = 0;  // kernels and events that were launched behind `blocker`
+  std::shared_ptr<stub::Task> blocker = nullptr;
 };
 
 struct CUevent_st {
@@ -25,6 +27,8 @@ struct CUevent_st {
 
 namespace stub {
 namespace {
+
+constexpr int kQueueEntries = 1024;
 
 auto& mutex = immortal<std::mutex>();  // guards all streams and events
 auto& streams = immortal<std::vector<cudaStream_t>>();
@@ -88,6 +92,21 @@ cudaError_t wait_for(const Tasks& tasks) {
   return persistent_error();
 }
 
+// A stream's launch queue is bounded. When it is full, a launch blocks until the stream advances.
+cudaError_t take_queue_entry(cudaStream_t stream) {
+  TRY(use_context());
+  Tasks tasks = pending(stream);
+  if (tasks.empty()) return cudaSuccess;
+  {
+    std::lock_guard lock(mutex);
+    stream = resolve(stream);
+    if (stream->blocker != tasks.front()) stream->queued = 0;
+    stream->blocker = tasks.front();
+    if (++stream->queued <= kQueueEntries) return cudaSuccess;
+  }
+  return wait_for({tasks.front()});
+}
+
 cudaError_t synchronize(const Tasks& tasks) {
   stub_synchronizations += on_training_thread();
   return block_host(tasks);
@@ -148,7 +167,15 @@ cudaError_t stub_begin_kernel(cudaStream_t stream) {
   stub_kernels++;
   failed_queries.clear();
   Tasks tasks = pending(stream);
-  return any_stuck(tasks) ? use_context() : wait_for(tasks);
+  return any_stuck(tasks) ? take_queue_entry(stream) : wait_for(tasks);
+}
+
+void stub_fill_launch_queue(cudaStream_t stream) {
+  for (int launched = 0; launched <= kQueueEntries; launched++) take_queue_entry(stream);
+}
+
+void stub_launch_slow_kernel(cudaStream_t stream, int duration_ms) {
+  append(stream, {start_after(pending(stream), [=] { usleep(1000 * duration_ms); })});
 }
 
 void stub_wait_for_stream(cudaStream_t stream) { block_host(pending(stream)); }
@@ -211,7 +238,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
-  TRY(use_context());
+  TRY(take_queue_entry(stream));
   Tasks tasks = pending(stream);
   std::lock_guard lock(mutex);
   *event = {tasks, now_s()};
