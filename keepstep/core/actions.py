@@ -229,6 +229,13 @@ class Release:
     abort: bool = True
 
 
+@message("RefuseRetry")
+class RefuseRetry:
+    """Answer `ExceptionRaised`: the worker's script ends as it would without Keepstep."""
+
+    worker: int
+
+
 @message("SetProtected")
 class SetProtected:
     """Tell the workers of `node` ("": of every node) whether a failure of any rank would be repaired."""
@@ -376,6 +383,7 @@ Action = (
     | Probe
     | DropAgent
     | Release
+    | RefuseRetry
     | SetProtected
     | KillWorker
     | SaveCheckpoint
@@ -393,6 +401,7 @@ Action = (
 
 # Actions that the agent only forwards to the worker.
 FOR_ONE_WORKER = (
+    RefuseRetry,
     CheckSpare,
     StartDrill,
     KeepPerRank,

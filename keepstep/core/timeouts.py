@@ -44,6 +44,7 @@ RULES = {
     "connect": TimeoutRule(15.0),
     "communicator": TimeoutRule(120.0),
     "collective": TimeoutRule(15.0),
+    "stall": TimeoutRule(30.0, steps=8),
     "vote": TimeoutRule(120.0, steps=10),
     "offer": TimeoutRule(120.0, steps=10, copies=1),
     "copy": TimeoutRule(3600.0, copies=10),

@@ -458,6 +458,8 @@ def _machine_config(options: RunOptions) -> JobConfig:
         spare_timeout_s=options.spare_timeout_s,
         switch_timeout_s=options.timeouts.get("switch", RULES["switch"].minimum_s),
         scale_switch_timeout="switch" not in options.timeouts,
+        stall_timeout_s=options.timeouts.get("stall"),
+        hang_timeout_s=options.hang_timeout_s,
         spare_check_s=options.spare_check_s,
         spare_memory_bytes=options.spare_memory_bytes,
         can_preempt=options.slurm_borrow is not None,

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from keepstep.core.message import message
 from keepstep.core.worker.settings import WorkerSettings
 
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 

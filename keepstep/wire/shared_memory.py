@@ -49,6 +49,7 @@ _WORD_LOOP_EXIT = 23
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
 _WORD_OVERDUE_MS, _WORD_EXPIRED, _WORD_STALLED_MS = 43, 44, 45
+_WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_IS_FATAL = range(46, 50)
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
@@ -77,6 +78,23 @@ class Phase(enum.IntEnum):
     WAITING = 7
     PARKED = 8
     DONE = 9
+
+
+class WaitsFor(enum.IntEnum):
+    """What holds a rank up. With PEERS its host waits, and with COLLECTIVE its GPU."""
+
+    NOTHING = 0
+    PEERS = 1
+    COLLECTIVE = 2
+    KERNEL = 3
+
+
+@dataclass(frozen=True, slots=True)
+class RankWait:
+    """A rank's current wait, and how long nothing has advanced in it."""
+
+    waits_for: WaitsFor = WaitsFor.NOTHING
+    stalled_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,6 +376,43 @@ class WorkerSegment:
     @stalled_s.setter
     def stalled_s(self, value: float) -> None:
         self._words[_WORD_STALLED_MS] = math.ceil(1000 * value)
+
+    @property
+    def timeout_is_fatal(self) -> bool:
+        """Whether the overdue timeout would end the job."""
+        return bool(self._words[_WORD_TIMEOUT_IS_FATAL])
+
+    @timeout_is_fatal.setter
+    def timeout_is_fatal(self, value: bool) -> None:
+        self._words[_WORD_TIMEOUT_IS_FATAL] = value
+
+    @property
+    def wait(self) -> RankWait:
+        """The rank's wait as of `heartbeat_ns`. Its fields share a word, so that they change together."""
+        stalled_ms, waits_for = divmod(self._words[_WORD_WAIT], len(WaitsFor))
+        return RankWait(WaitsFor(waits_for), stalled_ms / 1000)
+
+    @wait.setter
+    def wait(self, value: RankWait) -> None:
+        self._words[_WORD_WAIT] = math.ceil(1000 * value.stalled_s) * len(WaitsFor) + value.waits_for
+
+    @property
+    def heartbeat_ns(self) -> int:
+        """When a Python thread that wakes every second last ran, on CLOCK_MONOTONIC. 0 without that thread."""
+        return self._words[_WORD_HEARTBEAT_NS]
+
+    @heartbeat_ns.setter
+    def heartbeat_ns(self, value: int) -> None:
+        self._words[_WORD_HEARTBEAT_NS] = value
+
+    @property
+    def uses_gpu(self) -> bool:
+        """Whether the worker's process groups have NCCL."""
+        return bool(self._words[_WORD_USES_GPU])
+
+    @uses_gpu.setter
+    def uses_gpu(self, value: bool) -> None:
+        self._words[_WORD_USES_GPU] = value
 
     # ---- records ------------------------------------------------------------------------------------
 

@@ -83,19 +83,28 @@ def test_cuda_error_replaces_the_worker_but_nccl_error_does_not(stub: Lane) -> N
     assert "TORCH_NCCL_ASYNC_ERROR_HANDLING=1 is overridden with 0" in job.worker_log()
 
 
-def test_device_assert_in_a_healthy_step_is_a_script_error(stub: Lane) -> None:
-    job = stub.run(DDP, spares=1, extra=["--inject", "device_assert:1:5"])
-    assert job.status == 1 and "the script failed in rank 1" in job.output, job.output
+def test_device_assert_is_retried_like_an_exception_of_the_script(stub: Lane) -> None:
+    job = stub.assert_recovers(DDP, extra=["--inject", "device_assert:1:5"])
+    assert [incident["cause"] for incident in job.ledger("incident_closed")] == ["exception"]
 
 
 @pytest.mark.parametrize(
     ("abort_waits", "message"), [("false", "a kernel is stuck"), ("true", "aborting NCCL took")]
 )
-def test_stuck_kernel_replaces_its_worker(stub: Lane, abort_waits: str, message: str) -> None:
+def test_stuck_kernel_is_found_by_the_abort_after_another_failure(
+    stub: Lane, abort_waits: str, message: str
+) -> None:
     job = stub.assert_recovers(
         DDP,
-        extra=["--inject", "stuck_kernel:1:12", "--stub", f'{{"spin": true, "abort_waits": {abort_waits}}}'],
-        options=["--hang-timeout", "2s", "--timeouts", "abort=3s"],
+        extra=[
+            "--inject",
+            "stuck_kernel:1:12",
+            "--inject",
+            "nccl_error:0:12",
+            "--stub",
+            f'{{"spin": true, "abort_waits": {abort_waits}}}',
+        ],
+        options=["--timeouts", "abort=3s"],
     )
     assert replaced_ranks(job) == [1]
     assert message in job.output + job.worker_log()

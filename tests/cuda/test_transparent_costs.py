@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.worker.session import nccl_monitor
+from keepstep.worker.session import stall_watch
 from keepstep.worker.tensors.checksums import checksums
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
@@ -74,14 +74,14 @@ def test_receive_blocks_only_its_stream_on_ranks_that_see_one_gpu(lane: Lane) ->
 
 def select_the_gpu_late() -> None:
     dist.init_process_group("nccl")
-    time.sleep(2 * nccl_monitor.IDLE_S)
+    time.sleep(3 * stall_watch.INTERVAL_S)
     torch.cuda.set_device(gpu := 4 + dist.get_rank())
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).cuda())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for _ in range(4):
         model(torch.ones(4, device="cuda")).sum().backward()
         optimizer.step()
-    time.sleep(2 * nccl_monitor.IDLE_S)
+    time.sleep(3 * stall_watch.INTERVAL_S)
     assert control.gpus_with_context() == [gpu], control.gpus_with_context()
 
 

@@ -6,20 +6,29 @@ import asyncio
 import itertools
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from keepstep.agent.diagnostics import stacks
 from keepstep.agent.peers.client import probe
 from keepstep.agent.rpc import RpcHandlers
-from keepstep.agent.watchdog.sampler import Sampler
+from keepstep.agent.watchdog.sampler import Sampler, children_cpu_s
+from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
-from keepstep.wire.shared_memory import Phase
+from keepstep.core.detection.interpreters import BlockedInterpreters, InterpreterSample
+from keepstep.wire.shared_memory import Phase, WaitsFor
 
 STACKS_WAIT_S = 3.0
 PROBE_WAIT_S = 2.0
+LATE_HEARTBEAT_S = 3.0
+# The fields of `RanksStalled`.
+_WAIT_FIELDS = {
+    WaitsFor.PEERS: "on_host_s",
+    WaitsFor.COLLECTIVE: "in_collective_s",
+    WaitsFor.KERNEL: "in_kernel_s",
+}
 MAX_EXCEPTION_CHARACTERS = 8000
 # Keepstep's functions that wait for other ranks without a limit, and those that have one of the script's.
 _WAITS = frozenset({"wait", "wait_idle", "reduce", "_await_members"})
@@ -47,6 +56,7 @@ class StallRequests:
         self._announcements = announcements
         self._sampler = sampler
         self._redact = redact
+        self._interpreters = BlockedInterpreters()
         rpc_handlers.add("positions", self._positions)
         rpc_handlers.add("stacks", self._stacks)
         rpc_handlers.add("suspect-inactive", self._suspect_inactive)
@@ -63,7 +73,7 @@ class StallRequests:
         The reply has the distinct `steps` at which ranks left the loop (null if still in it), a `marker` that changes
         with any progress, and the ranks whose timeout is `overdue`, each with its length. All ranks that are not at the
         commit barrier have been running the script for `script_s` at least, and all ranks have been stalled for
-        `stalled_s`.
+        `stalled_s`. For `waits`, see `_describe_waits`.
         """
         ranks, now_ns = self._ranks(), time.monotonic_ns()
         running = [
@@ -77,8 +87,28 @@ class StallRequests:
             ],
             "stalled_s": min((worker.segment.stalled_s for worker in ranks.values()), default=None),
             "script_s": min(((now_ns - segment.phase_since_ns) / 1e9 for segment in running), default=None),
+            "waits": self._describe_waits(ranks.values()),
+            "uses_gpu": any(worker.segment.uses_gpu for worker in ranks.values()),
+            "timeout_is_fatal": any(
+                worker.segment.overdue_s and worker.segment.timeout_is_fatal for worker in ranks.values()
+            ),
         }
         return json.dumps(reply).encode()
+
+    def _describe_waits(self, workers: Collection[WorkerProcess]) -> list[dict[str, Any]]:
+        """Return each stalled `worker`, with its `field` of `RanksStalled` and the `seconds`."""
+        late_ns = time.monotonic_ns() - 1e9 * LATE_HEARTBEAT_S
+        silent = [worker for worker in workers if 0 < worker.segment.heartbeat_ns < late_ns]
+        waits: list[dict[str, Any]] = [
+            {"worker": number, "field": "holding_gil_s", "seconds": blocked_s}
+            for number, blocked_s in self._interpreters.step(_sample_interpreters(silent)).items()
+        ]
+        for worker in workers:
+            wait = worker.segment.wait
+            if worker not in silent and wait.waits_for in _WAIT_FIELDS:
+                field = _WAIT_FIELDS[wait.waits_for]
+                waits.append({"worker": worker.number, "field": field, "seconds": wait.stalled_s})
+        return waits
 
     async def _stacks(self, _: Mapping[str, Any]) -> bytes:
         """Handle "stacks": return the fields of a `RankStack` for each rank."""
@@ -98,6 +128,22 @@ class StallRequests:
             if rank in about["ranks"] and worker.segment.overdue_s:
                 worker.segment.is_expired = True
         return b"{}"
+
+
+def _sample_interpreters(workers: Collection[WorkerProcess]) -> dict[int, InterpreterSample]:
+    children_s = children_cpu_s({worker.pid for worker in workers}) if workers else {}
+    return {
+        worker.number: InterpreterSample(
+            time_s=time.monotonic(),
+            heartbeat_ns=worker.segment.heartbeat_ns,
+            state=stat.state,
+            page_faults=stat.page_faults,
+            io_bytes=procfs.io_bytes(worker.pid) or 0,
+            children_cpu_s=children_s[worker.pid],
+        )
+        for worker in workers
+        if (stat := procfs.stat(worker.pid)) is not None
+    }
 
 
 async def _reach_peers(params: Mapping[str, Any]) -> bytes:

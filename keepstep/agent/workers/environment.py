@@ -80,7 +80,8 @@ def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str]
         return None
     if placement.bootstrap:
         module = "keepstep.transparent.bootstrap"
-    elif placement.rank is None or spec.checkpoints is not None:
+    elif placement.rank is None or spec.checkpoints is not None or spec.launch != "program":
+        # A rank runs through it too, since only its caller sees the exception behind a script's `sys.exit(1)`.
         module = "keepstep.worker.session.spare_start"
     else:
         return None

@@ -29,6 +29,7 @@ class Stat:
     exit_code: int = 0
     ending: bool = False
     threads: int = 1
+    page_faults: int = 0
 
 
 def read(pid: int, name: str, limit: int = 64 << 10) -> bytes | None:
@@ -62,6 +63,7 @@ def stat(pid: int) -> Stat | None:
         exit_code=int(fields[49]) if len(fields) > 49 else 0,
         ending=bool(int(fields[6]) & _PF_EXITING),
         threads=int(fields[17]),
+        page_faults=int(fields[7]) + int(fields[9]),
     )
 
 

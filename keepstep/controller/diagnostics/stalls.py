@@ -4,7 +4,8 @@ An agent sees only its own ranks, so the controller tells it when ranks on other
 The agent still decides whether that rank hangs or is just slow (`keepstep.core.detection.hangs`). A stall
 caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
 controller also decides what follows when a process group's timeout has passed, and retries a collective that lacks
-nobody (`keepstep.core.detection.retries`). No requests are sent while training makes progress.
+nobody (`keepstep.core.detection.retries`). The job's state machine acts on stalled GPUs and blocked interpreters
+(`keepstep.core.job.failures.stalls`). No requests are sent while training makes progress.
 """
 
 from __future__ import annotations
@@ -15,17 +16,25 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
 from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stacks, suspect_deadlock
-from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
+from keepstep.core.detection.desync import DesyncFinding, RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.retries import CollectiveRetryPolicy
-from keepstep.core.events import Event, FailureReported, NodeProgressed, Progressed, ScriptFailed
+from keepstep.core.events import (
+    Event,
+    FailureReported,
+    NodeProgressed,
+    Progressed,
+    RanksStalled,
+    ScriptFailed,
+)
 from keepstep.core.job.step_mismatch import diagnose_deadlock
+from keepstep.core.state.incident import STALL
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.timeouts import RULES
 
@@ -51,6 +60,10 @@ class _Positions:
     exit_steps: set[int | None]
     overdue: list[int]
     stalled_s: Mapping[str, float] = field(compare=False)  # by node, without those that have no rank
+    waits: RanksStalled = field(compare=False)
+    uses_gpu: bool
+    overdue_s: float | None  # the shortest of the overdue timeouts
+    timeout_is_fatal: bool
 
 
 class StallDetector:
@@ -58,7 +71,7 @@ class StallDetector:
 
     Args:
         abort: Ends the job with a usage error.
-        fail: Takes an event that ends the job as for an exception in the script, or that reconnects its ranks.
+        fail: Passes an event to the job's state machine.
     """
 
     def __init__(
@@ -68,7 +81,7 @@ class StallDetector:
         nodes: Callable[[], Sequence[str]],
         log_line: Callable[[str, str], None],
         abort: Callable[[str], None] | None = None,
-        fail: Callable[[ScriptFailed | FailureReported], None] = lambda event: None,
+        fail: Callable[[Event], None] = lambda event: None,
         hang_timeout_s: float | None = None,
         collective_timeout_s: float | None = None,
         snapshot: Callable[[], Mapping[str, Any]] = dict,
@@ -83,6 +96,7 @@ class StallDetector:
         self._may_retry = hang_timeout_s != 0
         self._retries = CollectiveRetryPolicy(collective_timeout_s or RULES["collective"].minimum_s)
         self._progress_s = self._longest_interval_s = 0.0
+        self._overdue_since_s = math.inf
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
 
@@ -140,6 +154,7 @@ class StallDetector:
         """Return None unless the job is stalled."""
         if time.monotonic() - self._progress_s < self._shortest_stall_s():
             return None
+        generation = self._snapshot().get("generation", 0)
         answers = await self._ask("positions")
         running_s = [answer["script_s"] for answer in answers.values() if answer.get("script_s") is not None]
         # A rank may be late because Keepstep held it up after the last update, for a drill or a save.
@@ -154,7 +169,20 @@ class StallDetector:
                 for node, answer in answers.items()
                 if (stalled_s := answer.get("stalled_s", 0.0)) is not None
             },
+            waits=self._collect_waits(generation, answers),
+            uses_gpu=any(answer.get("uses_gpu") for answer in answers.values()),
+            overdue_s=min((limit_s for _, limit_s in overdue), default=None),
+            timeout_is_fatal=any(answer.get("timeout_is_fatal") for answer in answers.values()),
         )
+
+    def _collect_waits(self, generation: int, answers: Mapping[str, Mapping[str, Any]]) -> RanksStalled:
+        waits = [wait for answer in answers.values() for wait in answer.get("waits", ())]
+        fields: dict[str, Any] = {}
+        for wait in waits:
+            fields.setdefault(wait["field"], {})[wait["worker"]] = wait["seconds"]
+        longest_s = max((wait["seconds"] for wait in waits), default=0.0)
+        running_s = max(0.0, time.monotonic() - self._progress_s - longest_s)
+        return RanksStalled(generation=generation, running_s=running_s, **fields)
 
     async def _watch(self) -> None:
         await asyncio.gather(self._watch_missing_ranks(), self._watch_positions())
@@ -171,11 +199,28 @@ class StallDetector:
             is_due = positions == previous != examined and self._is_undisturbed()
             if positions is not None and is_due and not await self._check_deadlock(positions):
                 examined = positions
-            if positions is not None and positions.overdue and self._timeouts_apply():
+            if positions is not None:
+                await self._report_waits(positions)
+            is_overdue = positions is not None and bool(positions.overdue)
+            self._overdue_since_s = min(self._overdue_since_s, time.monotonic()) if is_overdue else math.inf
+            if positions is not None and is_overdue and self._timeouts_apply():
                 await self._decide_timeouts(positions)
             elif positions is not None:
                 await self._check_retry(positions)
             previous = positions
+
+    async def _report_waits(self, positions: _Positions) -> None:
+        """Tell the state machine about the ranks that stand still in native code."""
+        waits = positions.waits
+        if not (waits.in_kernel_s or waits.in_collective_s or waits.holding_gil_s):
+            return
+        waits_s = waits.all_waits_s()
+        if positions.uses_gpu and len(waits_s) == self._snapshot()["world_size"]:
+            views = await self._ask_views()
+            name = await asyncio.to_thread(self._retries.find_stuck, views, min(waits_s.values()))
+            if name is not None and await self._can_reconnect(positions):
+                waits = replace(waits, stuck_collective=name)
+        self._fail(waits)
 
     def _is_undisturbed(self) -> bool:
         """Return whether all ranks run the script, with no recovery or migration under way."""
@@ -186,6 +231,10 @@ class StallDetector:
         incident = self._snapshot().get("incident")
         if incident is None:
             return self._is_undisturbed()
+        if (stall := incident["evidence"].get(STALL)) is not None:
+            # After the vote, a replacement repeats what preceded the stall, such as an evaluation.
+            has_caught_up = time.monotonic() - self._overdue_since_s >= stall["running_s"]
+            return incident["target"] is not None and has_caught_up
         return incident["cause"] == "complaint" and not (
             incident["victims"] or incident.get("restarted_in_place")
         )
@@ -207,8 +256,7 @@ class StallDetector:
             return
         stalled_s = min(positions.stalled_s.values())
         retry = await asyncio.to_thread(self._retries.decide, views, stalled_s, time.monotonic())
-        peers = {node["node"]: node["peer"] for node in job["nodes"] if node["node"] in positions.stalled_s}
-        if retry is None or not await self._can_reconnect(peers):
+        if retry is None or not await self._can_reconnect(positions):
             return
         latest = await self._ask_positions()
         if latest is not None and latest.markers == positions.markers and self._can_retry(latest):
@@ -222,8 +270,10 @@ class StallDetector:
                 )
             )
 
-    async def _can_reconnect(self, peers: Mapping[str, str]) -> bool:
-        """Return whether these nodes reach each other. Old connections may outlast an outage, but a recovery fails."""
+    async def _can_reconnect(self, positions: _Positions) -> bool:
+        """Return whether the nodes reach each other. Old connections may outlast an outage, but a recovery fails."""
+        nodes = self._snapshot()["nodes"]
+        peers = {node["node"]: node["peer"] for node in nodes if node["node"] in positions.stalled_s}
         if len(peers) < 2:
             return True
         addresses = list(peers.values())[:: math.ceil(len(peers) / MAX_PROBED_NODES)]
@@ -274,7 +324,7 @@ class StallDetector:
         return True
 
     async def _decide_timeouts(self, positions: _Positions) -> None:
-        """Answer ranks whose group's timeout has passed: replace a hung peer, wait for Keepstep, or let it expire."""
+        """Answer ranks whose group's timeout has passed: recover, wait for Keepstep, or let it expire."""
         finding = await asyncio.to_thread(find_missing_rank, await self._ask_views())
         stacks, job = await self._ask_stacks(), self._snapshot()
         if any(stack.is_in_commit_point for stack in stacks.values()):
@@ -285,6 +335,8 @@ class StallDetector:
             # A node that does not answer may be lost, and its ranks are then replaced too.
             if any(answer.get("suspected", True) for answer in answers.values()):
                 return
+        if finding.kind in ("outsider", "nobody"):  # no recovery makes mismatched collectives match
+            await self._offer_recovery(positions, finding)
         latest = await self._ask_positions()
         if latest is None or None in latest.markers.values() or not self._timeouts_apply():
             return
@@ -295,6 +347,16 @@ class StallDetector:
                 "error",
             )
             await self._ask("expire-timeouts", {"ranks": overdue})
+
+    async def _offer_recovery(self, positions: _Positions, finding: DesyncFinding) -> None:
+        """Let the state machine start a recovery for an overdue timeout. If it does, `_timeouts_apply` turns False."""
+        latest = await self._ask_positions()
+        if latest is None or not latest.overdue or latest.markers != positions.markers:
+            return
+        # With gloo the script gets an exception, which it may expect if a rank is late.
+        is_fatal = latest.timeout_is_fatal or finding.kind == "nobody"
+        self._fail(replace(latest.waits, overdue_s=latest.overdue_s, timeout_is_fatal=is_fatal))
+        await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def _watch_missing_ranks(self) -> None:
         pause_s, due_s, logged = MIN_STALL_S, 0.0, False

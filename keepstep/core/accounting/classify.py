@@ -21,7 +21,14 @@ from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
 from keepstep.core.state.checkpoints import UNSAVED
-from keepstep.core.state.incident import CHECKPOINT, RESIZE, SCRIPT_ERROR, WARM_UP, loss_is_upper_bound
+from keepstep.core.state.incident import (
+    CHECKPOINT,
+    EXCEPTION,
+    RESIZE,
+    SCRIPT_ERROR,
+    WARM_UP,
+    loss_is_upper_bound,
+)
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -249,6 +256,10 @@ def _why_nothing_failed(record: FailureRecord) -> str:
         return f"the same warning as incident {record.repeats}"
     if _warned_of_fault(record) or _kernel_fault(record):
         return ""
+    if record.incident.get("cause") == EXCEPTION and all(
+        victim.get("cause") == EXCEPTION for victim in record.victims
+    ):
+        return "an exception did not recur, and nothing shows a fault"
     if not record.in_maintenance and (record.incident.get("cause") != "migration" or record.victims):
         return ""
     if record.health:

@@ -16,6 +16,7 @@ SUSPICIOUS_WAIT_S = 5.0
 _FAILURES = {
     "death": "died",
     "hardware": "failed with a hardware error",
+    "exception": "raised an exception",
     "node": "became unreachable (node lost)",
 }
 

@@ -66,6 +66,24 @@ class CollectiveRetryPolicy:
             "members have entered it",
         )
 
+    def find_stuck(self, views: Sequence[RankView], stalled_s: float) -> str | None:
+        """Return the name of a collective that is open on all its members, if `stalled_s` is far too long for it.
+
+        A rank that holds the GIL cannot mark its calls as ended, so one that is open on only some may be complete.
+        """
+        if any(view.died for view in views) or find_missing_rank(views).kind == "mismatch":
+            return None
+        members: dict[tuple[str, int], list[tuple[CallView, GroupView]]] = {}
+        for group in (group for view in views for group in view.groups):
+            for call in group.calls:
+                if call.open and call.peer is None:
+                    members.setdefault((group.identity, call.sequence), []).append((call, group))
+        for _, in_call in sorted(members.items()):
+            call, group = in_call[0]
+            if len(in_call) == group.size and stalled_s >= self._limit_s(in_call):
+                return name_call(group.label, call.operation, call.sequence)
+        return None
+
     def note_retry(self, views: Sequence[RankView], now_s: float) -> None:
         self._retried_s = [*self._recent_retries_s(now_s), now_s]
         self._retried_step = _step_of(views)

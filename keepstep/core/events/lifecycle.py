@@ -24,6 +24,21 @@ class ScriptFailed(ExitReason):
     exits: bool = True  # False if the controller has found the worker blocked for good
 
 
+@message("ExceptionRaised")
+class ExceptionRaised(ResentEvent):
+    """An exception without a sign of a hardware fault ends a rank's script, in code that a replacement would repeat.
+
+    The worker waits to be killed, or for `RefuseRetry`. It would exit with `exit_code`.
+    """
+
+    worker: int
+    summary: str
+    traceback: str
+    exit_code: int = 1
+    step: int = 0
+    published: int = 0
+
+
 @message("UsageRefused")
 class UsageRejected(ExitReason):
     """The library rejected the script's use of it. `message` is the one-line usage error."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import Any
 
-from keepstep.core.message import AgentEvent, GenerationEvent, message
+from keepstep.core.message import AgentEvent, Event, GenerationEvent, message
 
 # ---- worker failures ------------------------------------------------------------------------------
 
@@ -128,3 +128,33 @@ class NodeResumed(AgentEvent):
     node: str
     generation: int
     steps: Mapping[int, int]
+
+
+@message("RanksStalled")
+class RanksStalled(Event):
+    """The job makes no progress. The mappings say how long workers have stood still, and none is in two of them.
+
+    Attributes:
+        in_kernel_s: The GPU is busy, but not with a collective.
+        in_collective_s: The GPU has reached a collective.
+        on_host_s: The host waits for peers.
+        holding_gil_s: Native code holds the GIL and shows no sign of work.
+        running_s: The time from the last step to the stall.
+        stuck_collective: In a GPU job, the name of a collective that is open on all its members for far too long.
+        overdue_s: The length of a process group's timeout that has passed.
+        timeout_is_fatal: That timeout is about to end the job, or to fail a collective that lacks nobody.
+    """
+
+    generation: int
+    in_kernel_s: Mapping[int, float] = field(default_factory=dict)
+    in_collective_s: Mapping[int, float] = field(default_factory=dict)
+    on_host_s: Mapping[int, float] = field(default_factory=dict)
+    holding_gil_s: Mapping[int, float] = field(default_factory=dict)
+    running_s: float = 0.0
+    stuck_collective: str | None = None
+    overdue_s: float | None = None
+    timeout_is_fatal: bool = False
+
+    def all_waits_s(self) -> dict[int, float]:
+        """Return the union of the mappings."""
+        return {**self.in_kernel_s, **self.in_collective_s, **self.on_host_s, **self.holding_gil_s}

@@ -15,6 +15,7 @@ from keepstep.core.job.protection.mirrors import decision_pending, update_mirror
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
+from keepstep.core.state.attempts import FailedGenerations
 from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
@@ -45,6 +46,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""
+        state.failed_generations = FailedGenerations()
         state.comparisons, state.fingerprints = ComparisonState(), FingerprintHistory()
         state.verification = state.verification.after_restart()
     state.resumed, state.failure_report, state.waiting = set(), None, None

@@ -11,6 +11,8 @@ from collections.abc import Collection, Sequence
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up
+from keepstep.core.job.failures.escalation import count_failed_generation, may_reconnect, restart_in_place
+from keepstep.core.job.failures.exceptions import advance_retries
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.fallback import has_progress, train_unprotected
@@ -61,6 +63,7 @@ def advance(state: JobState, now_s: float) -> None:
     """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
     if state.over is not None:
         return
+    advance_retries(state, now_s)
     advance_checkpoints(state, now_s)
     if state.over is None:
         _advance(state, now_s)
@@ -128,6 +131,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
                 *waiting_deadlines(state),
                 *placement_deadlines(state, now_s),
                 state.failure_report.until_s if state.failure_report else None,
+                state.in_place_until_s if state.in_place_until_s > now_s else None,
             ]
     elif state.failure_report is not None:
         deadlines = [None if may_explain_report(state, now_s) else state.failure_report.until_s]
@@ -135,7 +139,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += watch_deadlines(state, now_s) if state.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
-    deadlines += checkpoint_deadlines(state)
+    deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += resize_deadlines(state, now_s)
     due = [mark for mark in (*deadlines, state.absent_until_s, broadcast_due_s(state)) if mark is not None]
     return max(now_s, min(due)) if due else None
@@ -223,7 +227,7 @@ def _can_rebuild_all(state: JobState, now_s: float) -> bool:
 
 def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:
     """Return an idle worker for each vacant rank, or else None after arranging for more."""
-    in_place = successors_in_place(state, vacant) if state.in_place else {}
+    in_place = successors_in_place(state, vacant, now_s) if state.in_place else {}
     reserved = {worker.number for worker in in_place.values()}
     others = [rank for rank in vacant if rank not in in_place]
     grouped = reserve_workers(state, others, reserved, now_s)
@@ -367,7 +371,7 @@ def _acquire_workers(
 
 
 def _handle_failure_report(state: JobState, now_s: float) -> None:
-    """Handle a failure report that no death explains by reconnecting the same workers."""
+    """Handle a failure report that no death explains: reconnect the same workers, or escalate."""
     failure_report, newest = state.failure_report, state.newest
     assert failure_report is not None and newest is not None
     reason = (
@@ -375,7 +379,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
         f"died{_describe_unreachable(state)}"
     )
     state.open_incident("complaint", reason, now_s, failure_report.failed_s, None)
-    state.same_map_streak += 1
+    count_failed_generation(state, now_s)
     is_own_failure = GROUP_SETUP_FAILED in failure_report.reason and not state.suspected
     if is_own_failure and not has_progress(state) and not may_restart_all(state, now_s):
         train_unprotected(state, failure_report.reason, now_s)
@@ -383,16 +387,14 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
         _restart_setup(state, reason, now_s)
     elif why := failed_check(state, SCRIPT):
         _give_up(state, why, now_s)
-    elif state.same_map_streak > state.config.same_map_limit:
-        state.end(
-            1,
-            f"{reason}; {state.same_map_streak - 1} consecutive generations failed to resume training",
-            now_s,
-        )
-    else:
+    elif may_reconnect(state):
         store = store_node(state, frozenset(newest.members).__contains__)
         generation = replacement_generation(newest, (), (), store, tuple(state.moves.retired))
         start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
+    elif not restart_in_place(state, failure_report.worker, now_s):
+        why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
+        count_lost_steps(state)
+        _restart(state, "rollback", f"{reason}; {explain_loss(state, why)}", now_s)
 
 
 def _describe_unreachable(state: JobState) -> str:

@@ -23,6 +23,7 @@ from keepstep.core.events import (
     CheckpointEvent,
     DrillFinished,
     Event,
+    ExceptionRaised,
     FailureReported,
     FingerprintTaken,
     HeartbeatLate,
@@ -45,6 +46,7 @@ from keepstep.core.events import (
     PriorUpdatesCounted,
     ProbeAnswered,
     Progressed,
+    RanksStalled,
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaEvent,
@@ -73,6 +75,7 @@ from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
 from keepstep.core.job.decisions import advance, next_deadline_s
 from keepstep.core.job.divergence import handle_replica_event
 from keepstep.core.job.failures.agents import agent_joined, expire_absent_nodes, node_lost
+from keepstep.core.job.failures.exceptions import exception_raised
 from keepstep.core.job.failures.node_failure import (
     agent_disconnected,
     heartbeat_late,
@@ -83,6 +86,7 @@ from keepstep.core.job.failures.node_failure import (
 )
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
 from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
+from keepstep.core.job.failures.stalls import ranks_stalled
 from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.job.fallback import protection_unavailable
 from keepstep.core.job.modes import mode_chosen
@@ -204,6 +208,8 @@ class JobMachine:
                 self._worker_exited(event, now_s)
             case WorkerSuspected():
                 self._worker_suspected(event, now_s)
+            case RanksStalled():
+                ranks_stalled(state, event, now_s)
             case FailureReported():
                 failure_reported(state, event, now_s)
             case Progressed():
@@ -254,6 +260,8 @@ class JobMachine:
                 self_check_failed(state, event)
             case SelfCheckPassed():
                 self_check_passed(state, event)
+            case ExceptionRaised():
+                exception_raised(state, event, now_s)
             case ScriptFailed():
                 script_failed(state, event, now_s)
             case ScriptEnded():

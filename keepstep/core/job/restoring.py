@@ -1,31 +1,70 @@
-"""Recovery rules of transparent mode: survivors that restart in place, and ranks that cannot be restored.
+"""Rules for survivors that restart in place, and for ranks that cannot be restored.
 
-A survivor that no longer holds what it would have to replay exits with `EXIT_RESTART_IN_PLACE`. It has not
-failed, so it is no victim of the incident, and its successor starts on its slot at no cost to the spares or the
-restart budget. If that is impossible, its rank is replaced like any other.
+In transparent mode, a survivor that no longer holds what it would have to replay exits with `EXIT_RESTART_IN_PLACE`.
+In both modes, the controller kills one that holds up a recovery. Neither has failed, so it is no victim of the
+incident, and its successor starts on its slot at no cost to the spares or the restart budget. If that is impossible,
+its rank is replaced like any other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from keepstep.core.events import RestoreFailed
-from keepstep.core.state.incident import RESTORE_FAILURES
+from keepstep.core.job.protection.copies import has_other_copy
+from keepstep.core.job.protection.restart_budget import may_start_workers, renew_budget
+from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.state.incident import RESTORE_FAILURES, Incident
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
 MAX_REASON_CHARS = 2000
 
 
+def can_restore(state: JobState, workers: Collection[int]) -> bool:
+    """Return whether killing these members would cost no committed step."""
+    if unprotected(state, list(workers)) or state.verification.why_unrestorable():
+        return False
+    return all(has_other_copy(state, number, workers) for number in workers)
+
+
+def can_replace(state: JobState, count: int, now_s: float) -> bool:
+    """Return whether the spares and the restart budget suffice for `count` ranks."""
+    renew_budget(state, now_s)
+    return may_start_workers(state, count - len(state.reserves()) - len(state.members.starting()))
+
+
+def reserve_own_slot(state: JobState, worker: Worker, now_s: float) -> None:
+    """Have the successor of a member start on its slot, once it has exited."""
+    state.in_place[worker.number] = None
+    if worker.alive:
+        state.in_place_until_s = now_s + state.config.agent_wait_s
+    state.persist("note", {"about": "in_place", "worker": worker.number, "successor": None})
+
+
+def kill_to_restart(state: JobState, worker: Worker, text: str, now_s: float) -> None:
+    """Restart a member in place. `text` gives the reason, as a predicate of the worker."""
+    _restart_in_place(state, worker, text, now_s)
+    state.kill(worker.number, f"it {text}")
+
+
 def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
     """Handle a member that exited to be restarted from its snapshot."""
     if worker.number in state.in_place:
         return  # an earlier controller has recorded it
+    incident = _restart_in_place(state, worker, "cannot replay its collectives", now_s)
+    shard = state.shards.get(state.member_ranks[worker.number])
+    # Before the vote, a worker exits only once an agent holds its tensors. After it, it may rely on a replica.
+    if incident.target is None and shard is not None:
+        incident.stashed_shards.add(shard)
+
+
+def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) -> Incident:
     rank = state.member_ranks[worker.number]
-    reason = f"{state.name(worker.number)} cannot replay its collectives"
-    state.in_place[worker.number] = None
-    state.persist("note", {"about": "in_place", "worker": worker.number, "successor": None})
-    state.log(f"{reason}: it restarts from its snapshot on slot {worker.slot} of {worker.node}")
+    reason = f"{state.name(worker.number)} {text}"
+    reserve_own_slot(state, worker, now_s)
+    origin = " from its snapshot" if state.transparent else ""
+    state.log(f"{reason}: it restarts{origin} on slot {worker.slot} of {worker.node}")
     # The death that caused this may be reported later, and then becomes the incident's cause.
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     incident.restarted_in_place.append(rank)
@@ -34,10 +73,14 @@ def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
         state.gather_until_s = now_s + state.config.gather_s
     if (count := incident.restarted_in_place.count(rank)) > state.config.same_map_limit:
         state.unrestorable = f"rank {rank} was restarted {count - 1} times without resuming training"
+    return incident
 
 
-def successors_in_place(state: JobState, vacant: Sequence[int]) -> dict[int, Worker]:
-    """Return the worker that is reserved for each vacant rank that restarts in place, starting it if needed."""
+def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) -> dict[int, Worker]:
+    """Return the worker that is reserved for each vacant rank that restarts in place, starting it if needed.
+
+    That is still the killed worker while it exits.
+    """
     assert state.newest is not None
     workers, avoided = state.members.workers, state.suspected | state.moves.draining.keys()
     found = {}
@@ -52,6 +95,8 @@ def successors_in_place(state: JobState, vacant: Sequence[int]) -> dict[int, Wor
             state.start_worker(old.node, old.slot, f"rank {rank} restarts in place")
         if number in workers and workers[number].active:
             found[rank] = workers[number]
+        elif old.alive and now_s < state.in_place_until_s:
+            found[rank] = old
     return found
 
 

@@ -38,8 +38,8 @@ def advance_shutdown(state: JobState, now_s: float) -> None:
     assert ending is not None
     awaited = state.members.workers.get(ending.awaits) if ending.awaits is not None else None
     if awaited is not None and not awaited.alive:
-        code = exit_code_of(awaited.status) or ending.exit_code
-        _end_or_restart(state, ending, code, now_s)
+        code = None if ending.keeps_exit_code else exit_code_of(awaited.status)
+        _end_or_restart(state, ending, code or ending.exit_code, now_s)
     elif now_s >= ending.until_s or (awaited is None and _other_ranks_settled(state)):
         _end_or_restart(state, ending, ending.exit_code, now_s)
 

@@ -96,10 +96,13 @@ class MemberTimes:
 
 
 RESIZE = "resize"  # a cause, and a key of `evidence`: the sizes "from" and "to", and the committed "step"
-CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE)
+EXCEPTION = "exception"  # a cause: the script raised it, and a replacement retries the step
+CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE, EXCEPTION)
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
-SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
+SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended because the script failed
+TRACEBACK = "traceback"  # key of `evidence`: that of the first exception that was retried
+STALL = "stall"  # key of `evidence`: a stall caused the recovery, "running_s" after the last step
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
@@ -180,6 +183,7 @@ class Incident:
     unverified: str = ""
     assumed_constant: list[str] = field(default_factory=list)
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
+    stashed_shards: set[str] = field(default_factory=set)  # known to be with an agent; not in the ledger
     rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
     would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
     published_then: int | None = None  # `published` when progress was first checked

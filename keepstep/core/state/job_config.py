@@ -52,6 +52,8 @@ class JobConfig:
         probe_slack_s: Additional time allowed for the probe's result to arrive.
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
+        stall_timeout_s: How long a GPU or a survivor's interpreter may stand still; None scales with the step time.
+        hang_timeout_s: As in `HangConfig`.
         can_preempt: Machines can be preempted from a scheduler.
         nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.
         redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
@@ -104,6 +106,8 @@ class JobConfig:
     probe_slack_s: float = 0.2
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
+    stall_timeout_s: float | None = None
+    hang_timeout_s: float | None = None
     can_preempt: bool = False
     nodes_are_replaced: bool = False
     redundancy: str = WORKER_DEFAULTS.redundancy

@@ -28,6 +28,7 @@ from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
+from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import CheckpointState
@@ -129,14 +130,15 @@ class Waiting:
 class PendingExit:
     """A pending exit with `exit_code`, no later than `until_s`.
 
-    `awaits` is the worker whose exit status becomes the job's, if any. For `by` and `signal`, see
-    `JobState.end`.
+    `awaits` is the worker whose exit status becomes the job's, if any, unless it `keeps_exit_code`. For `by` and
+    `signal`, see `JobState.end`.
     """
 
     exit_code: int
     reason: str
     until_s: float
     awaits: int | None = None
+    keeps_exit_code: bool = False
     by: str = ""
     signal: str = ""
 
@@ -179,7 +181,9 @@ class JobState:
     restarts: Restarts = field(default_factory=Restarts)
     start_failures: int = 0
     warmup_failures: int = 0  # since a spare last became hot
-    same_map_streak: int = 0
+    failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
+    exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
+    stalls: StallHistory = field(default_factory=StallHistory)
     same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
     last_exit_code: int = 1
     finishing: bool = False
@@ -195,7 +199,7 @@ class JobState:
     absent: set[str] = field(default_factory=set)  # nodes yet to rejoin a restarted controller
     absent_until_s: float | None = None
     ledger_lost: bool = False
-    awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
+    awaited: set[int] = field(default_factory=set)  # stopped or blocked workers with a shard's last copy
     spare_tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
     impaired: Mapping[str, float] = field(default_factory=dict)  # node behind a bad link -> packet loss
@@ -230,6 +234,7 @@ class JobState:
     announced_exits: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
     verification: Verification = field(default_factory=Verification)
     in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
+    in_place_until_s: float = 0.0  # how long such a successor waits for a killed worker to leave the slot
     unrestorable: str = ""  # why no worker can restore a vacant rank
     checkpoints: CheckpointState = field(default_factory=CheckpointState)
     resize: ResizeState = field(default_factory=ResizeState)
@@ -554,7 +559,7 @@ class JobState:
                 incident.steps_lost = max(0, incident.steps_lost - self.checkpoints.saved_step)
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())
-        self.same_map_streak = 0
+        self.failed_generations = FailedGenerations()
         return incident
 
     def _record_end(self, now_s: float) -> None:

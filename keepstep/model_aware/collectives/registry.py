@@ -125,16 +125,6 @@ class GroupRegistry(GroupStatus, Generic[Group]):
     def _all_completed(self) -> bool:
         return all(operation.is_completed() for operation in self.outstanding.copy())
 
-    def pending_on_device(self) -> int:
-        pending = 0
-        for operation in self.outstanding.copy():
-            if isinstance(work := operation.work, DeviceWork) and work.event is not None:
-                if work.event.query():
-                    operation.note_end()
-                else:
-                    pending += 1
-        return pending
-
     def _any_pending(self) -> bool:
         """Return whether a collective is running, and mark the others as complete in the flight recorder."""
         found = self.host_waits()

@@ -176,6 +176,7 @@ class Loop:
         session = self.session
         if self.in_block:
             raise UsageError("the next step was requested inside `with step:`. Leave the block first.")
+        session.retries_exceptions = True
         if session.warming_up:
             warmup_step = self.warmup.next_step()
             if warmup_step is not None:
@@ -417,6 +418,8 @@ class Loop:
 
     def begin_update(self) -> None:
         """Called once the commit barrier is passed."""
+        # A replacement would start at the next step, and so would hide an error instead of meeting it again.
+        self.session.retries_exceptions = False
         self._guard.begin_update()
 
     def _discard_torn_update(self, error: BaseException | None) -> bool:

@@ -81,7 +81,6 @@ class DeviceWatcher:
         with self._changed:
             if not self._is_stopped:
                 self._waiting.append((work, on_end))
-                self._fabric.polled = len(self._waiting)
                 self._busy_since_s = time.monotonic()
                 self._changed.notify()
                 return
@@ -114,7 +113,6 @@ class DeviceWatcher:
         for one in ended:
             with self._changed:
                 self._waiting.remove(one)
-                self._fabric.polled = len(self._waiting)
                 self._busy_since_s = time.monotonic()
             work, on_end = one
             on_end(_error_of(work.wait))

@@ -119,13 +119,16 @@ class Issuer:
 
     def is_recovering(self) -> bool:
         """Return whether a peer may be late because of a failure."""
+        agreement = self.agreement
+        return self.is_reconnecting() or (agreement is not None and agreement.has_replacements)
+
+    def is_reconnecting(self) -> bool:
+        """Return whether the groups have failed, or the ranks may still be creating new communicators."""
         if self.dispatcher is None or self._groups.aborted:
             return True
         if (agreement := self.agreement) is None:
             return False
-        # The same workers only need new communicators. A collective that is stuck again must still time out.
-        is_connecting = time.monotonic() - agreement.reached_s < timeout_s(self._session, "communicator")
-        return agreement.has_replacements or is_connecting
+        return time.monotonic() - agreement.reached_s < timeout_s(self._session, "communicator")
 
     def _can_retry(self) -> bool:
         """Return whether this rank could replay its segment without a restart, and has no save to repeat."""

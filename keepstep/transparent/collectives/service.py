@@ -570,7 +570,7 @@ class Collectives:
         if full is not None and log.retains and not log.in_setup:  # the next commit point may be far off
             self._session.checks.failed(RECORD_CHECK, str(full), self._session.machine.step_count)
         link = None if dispatcher is None or dispatcher.link.is_broken else dispatcher.link
-        wait = self._clock.expired(None if self._issuer.is_recovering() else link)
+        wait = self._clock.expired(None if self._issuer.is_reconnecting() else link)
         if link is not None and wait is not None:
             self._on_timeout(link, wait)
         if link is not None and not self._ended.is_set() and self._alignment.is_misaligned(link):
@@ -597,6 +597,7 @@ class Collectives:
         session.log(text)  # DDP reports the failure of a bucket in other words
         self._issuer.lasting_problems["timeout"] = self._log.problems["timeout"] = Problem(group, *TIMED_OUT)
         self._issuer.timed_out[spec.key] = text
+        session.retries_exceptions = False
         self._log.fail_pending(RuntimeError(text), spec.key)
 
     def _on_misaligned(self) -> None:

@@ -2,8 +2,8 @@
 
 The backends never see them while collectives are logged: a survivor waits for as long as a recovery takes. Instead,
 a rank that has waited too long says so in its shared-memory segment, and the controller decides what follows
-(`keepstep.controller.diagnostics.stalls`). It replaces a peer that hangs, and gives more time to one that Keepstep
-itself holds up. Otherwise the timeout expires.
+(`keepstep.controller.diagnostics.stalls`). It starts a recovery, or gives more time to a peer that Keepstep itself
+holds up, such as a replacement. Otherwise the timeout expires.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class TimeoutClock:
         self._overdue: Wait | None = None
 
     def expired(self, link: GenerationGroups | None) -> Wait | None:
-        """Return the wait whose timeout has expired, if any. Pass None during a recovery, which stops the clock."""
+        """Return the wait whose timeout has expired, if any. Pass None while reconnecting, which stops the clock."""
         now_s, segment = time.monotonic(), self._segment
         waits = [] if link is None else self._waits(link)
         self._since_s = {wait: self._since_s.get(wait, now_s) for wait in waits}
@@ -61,6 +61,9 @@ class TimeoutClock:
             return None if self._since_s.pop(overdue, None) is None else overdue
         self._overdue = next((wait for wait in waits if now_s - self._since_s[wait] > wait.limit_s), None)
         if self._overdue is not None:
+            spec = self._table.specs.get(self._overdue.group)
+            uses_nccl = spec is not None and spec.uses_nccl
+            segment.timeout_is_fatal = uses_nccl and self._overdue.operation != COMMIT_BARRIER
             segment.overdue_s = self._overdue.limit_s
         return None
 

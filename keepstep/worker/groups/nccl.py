@@ -66,7 +66,6 @@ class NcclFabric(GlooFabric):
         self.groups: list[NcclGroup] = []
         self.failure = ""  # the first error of any communicator
         self.may_hold_unsent_data = False  # an operation was launched since the last barrier
-        self.polled = 0  # running operations that the host polls, and that no stream waits for
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
@@ -132,17 +131,22 @@ class NcclFabric(GlooFabric):
     def note_launch(self, work: DeviceWork) -> None:
         self._launched[work] = None
 
-    def _running(self) -> list[DeviceWork]:
+    def is_connecting(self) -> bool:
+        """Return whether a communicator is being created, or waits for its members."""
+        return any(group.connecting or group.in_rendezvous for group in self.groups)
+
+    def running(self) -> list[DeviceWork]:
+        """Return the operations that have not ended, oldest first."""
         works = (reference() for reference in self._launched.keyrefs())
         return [work for work in works if work is not None and not work.has_ended()]
 
     def is_held_up_locally(self) -> bool:
         """Return whether NCCL is connecting, or the GPU has yet to reach the oldest collective. Selects the GPU."""
-        if any(group.connecting or group.in_rendezvous for group in self.groups):
+        if self.is_connecting():
             return True
         if self._launched:
             torch.cuda.set_device(self.device)
-        for work in self._running():
+        for work in self.running():
             if not work.reached.query():
                 return True
             # Later ones may wait for this collective. A receive, however, may be posted long before its send.
@@ -152,7 +156,7 @@ class NcclFabric(GlooFabric):
 
     def activity(self) -> Hashable:
         on_host = super().activity()
-        return None if on_host is None else (on_host, len(self._running()))
+        return None if on_host is None else (on_host, len(self.running()))
 
     # ---- waiting --------------------------------------------------------------------------------
 

@@ -124,14 +124,6 @@ class GroupStatus:
 
     # Model-aware mode tracks its running collectives here, and overrides these methods.
 
-    def pending_on_device(self) -> int:
-        """Return the number of tracked collectives that the GPU has not finished."""
-        return 0
-
-    def host_waits(self) -> bool:
-        """Return whether a thread waits for a tracked collective."""
-        return False
-
     def drain(self) -> None:
         """After an abort, wait until no old collective can write to a reused buffer."""
 

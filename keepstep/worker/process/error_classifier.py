@@ -78,6 +78,14 @@ def hardware_cause(error: BaseException, device_error: Exception | None = None) 
     return next(filter(_describes_hardware, chain), None)
 
 
+def unintended_cause(error: BaseException) -> Exception | None:
+    """Return `error`, or the exception that has led to this exit. None for a deliberate exit or an interrupt."""
+    chain = list(_chain_of(error))
+    if any(isinstance(cause, KeyboardInterrupt) for cause in chain):
+        return None
+    return next((cause for cause in chain if isinstance(cause, Exception)), None)
+
+
 def _chain_of(error: BaseException) -> Iterator[BaseException]:
     """Yield `error` and the exceptions that led to it, also those that `from None` hides."""
     pending: list[BaseException | None] = [error]

@@ -101,6 +101,7 @@ class Session:
         self._abort_requested = False
         self._past_barriers = False
         self.warming_up = False
+        self.retries_exceptions = True  # False in code that a replacement would not or could not repeat
         self.device_type = "cpu"
         # In transparent mode, the script's GPU. It has no index until the script has shown which one that is.
         self.gpu: torch.device | None = None

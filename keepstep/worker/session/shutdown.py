@@ -12,7 +12,8 @@ import traceback
 from types import TracebackType
 from typing import Any, NoReturn, TextIO
 
-from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
+from keepstep.core.actions import RefuseRetry
+from keepstep.core.events import ExceptionRaised, ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
@@ -29,6 +30,7 @@ from keepstep.worker.session.timeouts import timeout_s
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
 INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
 STDERR = 2  # the descriptor, since sys.stderr may be replaced
+RETRY_DECISION_S = 60.0  # enough for a controller failover
 
 
 def _register_stacks() -> TextIO | None:
@@ -55,6 +57,15 @@ def _trace_crashes() -> None:
         faulthandler.enable(file=STDERR)
 
 
+def _summary_of(error: BaseException) -> str:
+    ours = [note for note in getattr(error, "__notes__", ()) if str(note).startswith("Keepstep: ")]
+    return ". ".join([f"{type(error).__name__}: {error}"[:1000], *ours])
+
+
+def _traceback_of(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))[-60_000:]
+
+
 def has_invalid_results(session: Session, progress: LoopProgress) -> bool:
     """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
@@ -69,6 +80,8 @@ class ExitHooks:
         self._progress = progress
         self._failed = False
         self._pid = os.getpid()
+        self._retry_refused = threading.Event()
+        session.subscribe(RefuseRetry, lambda _: self._retry_refused.set())
         self._previous_hook = sys.excepthook
         sys.excepthook = self._on_exception
         script_runner.failure_hooks.append(self._on_script_failure)
@@ -117,11 +130,42 @@ class ExitHooks:
         self._report_failure(error, self._hardware_cause(error))
 
     def _on_script_failure(self, error: BaseException) -> None:
-        """Report a hardware fault that has bypassed the exception hook. Hydra turns errors into `sys.exit(1)`."""
+        """Report a failure that has bypassed the exception hook. Hydra turns errors into `sys.exit(1)`."""
         if self._failed or os.getpid() != self._pid or self._progress.final_barriers:
             return
         if (cause := self._hardware_cause(error)) is not None:
             self._report_failure(error, cause)
+        self._offer_retry(error)
+
+    def _offer_retry(self, error: BaseException) -> None:
+        """Ask for a replacement that repeats the step. Returns only if there will be none."""
+        session = self._session
+        cause = error_classifier.unintended_cause(error)
+        if cause is None or isinstance(cause, UsageError) or os.getpid() != self._pid:
+            return
+        is_training = session.live and session.segment.step > 0 and not self._progress.final_barriers
+        if not is_training or not session.retries_exceptions or session.groups.observing:
+            return
+        # Only in transparent mode are a survivor's results still valid after an abort.
+        if mode.chosen() != TRANSPARENT and (session.groups.aborted or self._progress.rewind_due):
+            return
+        if self._retry_refused.is_set():  # another thread has met the same error of the GPU
+            return
+        code = error.code if isinstance(error, SystemExit) else None
+        session.link.send(
+            ExceptionRaised(
+                worker=session.worker,
+                summary=_summary_of(cause),
+                traceback=_traceback_of(cause),
+                exit_code=(code % 256 or 1) if isinstance(code, int) else 1,
+                step=session.segment.step,
+                published=session.segment.published,
+            )
+        )
+        if not self._retry_refused.wait(RETRY_DECISION_S):
+            session.log(
+                f"the step is not retried: the controller has not answered in {RETRY_DECISION_S:.0f} s"
+            )
 
     def _hardware_cause(self, error: BaseException) -> BaseException | None:
         fabric = self._session.fabric
@@ -146,7 +190,11 @@ class ExitHooks:
             session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
             session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
-        if session.groups.aborted or self._progress.rewind_due:
+        # Read before the wait, after which ranks with the same exception exit and break the groups.
+        follows_abort = session.groups.aborted or self._progress.rewind_due
+        if not hardware and not internal:
+            self._offer_retry(error)
+        if follows_abort:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
@@ -161,17 +209,19 @@ class ExitHooks:
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
         if session.groups.aborted and error_classifier.AFTER_ABORT_TEXT.search(reason):
             session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
-        self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
+        hardware = error_classifier.is_hardware(error)
+        if not hardware:
+            self._offer_retry(error)
+        self._report(error, hardware=hardware, internal=False)
         session.terminate(reason, status=1)
 
     def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
         session = self._session
-        ours = [note for note in getattr(error, "__notes__", ()) if str(note).startswith("Keepstep: ")]
         session.link.deliver(
             ScriptFailed(
                 worker=session.worker,
-                summary=". ".join([f"{type(error).__name__}: {error}"[:1000], *ours]),
-                traceback="".join(traceback.format_exception(error))[-60_000:],
+                summary=_summary_of(error),
+                traceback=_traceback_of(error),
                 hardware=hardware,
                 internal=internal,
                 step=session.segment.step,

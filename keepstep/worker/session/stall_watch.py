@@ -1,17 +1,26 @@
-"""A thread that measures how long this rank's communication has stood still, for the controller's retries.
+"""A thread that publishes what this rank waits for, and how long it has stood still.
 
 The controller sees which collectives the hosts have entered (`keepstep.core.detection.retries`). Only the worker can
-tell whether data still flows, whether its GPU has reached the collective, and whether it could repeat it.
+tell whether data still flows, whether its GPU has reached the collective, and whether it could repeat it. CPU time says
+nothing about a GPU: the host spins while it waits, and enqueues work that never runs.
+
+The thread's heartbeat shows the agent that the interpreter is not blocked (`keepstep.core.detection.interpreters`).
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import threading
+import time
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from keepstep.wire.shared_memory import Phase
+import torch
+
+from keepstep.wire.shared_memory import Phase, RankWait, WaitsFor
+from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
@@ -22,14 +31,54 @@ INTERVAL_S = 1.0
 _JOIN_S = 5.0
 
 
+def _is_capturing(stream: Any) -> bool:
+    with torch.cuda.stream(stream):
+        return torch.cuda.is_current_stream_capturing()
+
+
+class _StreamProbe:
+    """Tells whether a stream advances. Another thread records its events, since that blocks on a full launch queue."""
+
+    def __init__(self) -> None:
+        self._recorder: threading.Thread | None = None
+        self._event: Any = None
+
+    def is_stalled(self, stream: Any) -> bool:
+        """Return whether the stream has yet to finish the work that it had at an earlier call."""
+        if self._recorder is not None and self._recorder.is_alive():
+            return True
+        if self._event is not None and not self._event.query():
+            return True
+        self._event = None
+        if not _is_capturing(stream) and not stream.query():
+            self._recorder = threading.Thread(
+                target=self._record, args=(stream,), name="keepstep-probe", daemon=True
+            )
+            self._recorder.start()
+        return False
+
+    def _record(self, stream: Any) -> None:
+        tolerate_graph_capture()
+        with contextlib.suppress(RuntimeError):  # the next query reports a failed device
+            torch.cuda.set_device(stream.device)
+            if not _is_capturing(stream):
+                self._event = stream.record_event()
+
+    def close(self) -> None:
+        if self._recorder is not None:
+            self._recorder.join(_JOIN_S)
+
+
 class StallWatch:
-    """Keeps `stalled_s` in the worker's shared-memory segment up to date."""
+    """Keeps `heartbeat_ns`, `wait` and `stalled_s` in the worker's shared-memory segment up to date."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._position: Hashable = None
         self._activity: Hashable = None
-        self._stalled_s = 0.0
+        self._wait = RankWait()
+        self._retryable_s = 0.0
+        self._probe = _StreamProbe()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keepstep-stalls", daemon=True)
 
@@ -38,39 +87,86 @@ class StallWatch:
         atexit.register(self._stop)
 
     def _stop(self) -> None:
-        """End the thread, which must not be inside PyTorch when the interpreter exits."""
+        """End the threads, which must not be inside PyTorch when the interpreter exits."""
         if self._thread.is_alive():
             self._stopped.set()
             self._thread.join(_JOIN_S)
+            self._probe.close()
 
     def _run(self) -> None:
-        while not self._stopped.wait(INTERVAL_S):
-            try:
-                stalled_s = self._sample()
-            except (RuntimeError, OSError):  # a failed device or connection is reported by its user
-                stalled_s = self._stalled_s = 0.0
-            self._session.segment.stalled_s = stalled_s
+        segment = self._session.segment
+        try:
+            while not self._stopped.is_set():
+                segment.uses_gpu = self._session.device_type == "cuda"
+                segment.heartbeat_ns = time.monotonic_ns()
+                self._publish()
+                self._stopped.wait(INTERVAL_S)
+        finally:
+            segment.heartbeat_ns = 0
+            segment.wait = RankWait()
 
-    def _sample(self) -> float:
+    def _publish(self) -> None:
+        segment = self._session.segment
+        try:
+            self._wait = self._measure_wait()
+            segment.stalled_s = self._measure_retryable_s()
+        except (RuntimeError, OSError):  # a failed connection is reported by its user
+            if isinstance(fabric := self._session.fabric, NcclFabric):
+                fabric.check_device()
+            self._wait = RankWait()
+            segment.stalled_s = self._retryable_s = 0.0
+        segment.wait = self._wait
+
+    def _measure_wait(self) -> RankWait:
         session = self._session
-        before, self._activity = self._activity, self._activity_while_waiting()
+        fabric = session.fabric
+        position = (session.segment.generation, session.segment.phase_since_ns, session.groups.collectives)
+        has_moved = position != self._position
+        self._position = position
+        if has_moved or fabric is None or session.groups.aborted:
+            return RankWait()
+        waits_for = self._waits_for(fabric)
+        before = self._activity
+        self._activity = None if waits_for is WaitsFor.NOTHING else fabric.activity()
+        is_stalled = waits_for is self._wait.waits_for and before is not None and before == self._activity
         # Counting samples leaves out the time in which this process was paused or starved.
-        is_stalled = before is not None and before == self._activity
-        self._stalled_s = self._stalled_s + INTERVAL_S if is_stalled else 0.0
-        is_due = is_stalled and self._stalled_s >= timeout_s(session, "collective")
-        return self._stalled_s if is_due and session.groups.can_retry() else 0.0
+        return RankWait(waits_for, self._wait.stalled_s + INTERVAL_S if is_stalled else 0.0)
 
-    def _activity_while_waiting(self) -> Hashable:
-        """Return `GlooFabric.activity`, or None unless this rank has waited for peers since the last sample."""
-        session = self._session
-        groups, segment, fabric = session.groups, session.segment, session.fabric
-        position = (segment.generation, segment.phase_since_ns, groups.collectives)
-        has_moved, self._position = position != self._position, position
-        if has_moved or fabric is None or groups.aborted or groups.observing or not segment.step:
-            return None
-        if session.device_type == "cuda":
+    def _waits_for(self, fabric: GlooFabric) -> WaitsFor:
+        if isinstance(fabric, NcclFabric) and fabric.groups and fabric.device.index is not None:
             tolerate_graph_capture()
-        # This goes first, because it selects the thread's GPU.
-        if fabric.is_held_up_locally():
-            return None
-        return fabric.activity() if groups.any_pending() or segment.phase is Phase.GATE else None
+            torch.cuda.set_device(fabric.device)
+            if fabric.is_connecting():
+                return WaitsFor.PEERS
+            if (on_gpu := self._wait_on_gpu(fabric)) is not None:
+                return on_gpu
+        return WaitsFor.PEERS if self._has_open_call() else WaitsFor.NOTHING
+
+    def _wait_on_gpu(self, fabric: NcclFabric) -> WaitsFor | None:
+        is_stream_stalled = self._probe.is_stalled(fabric.stream or torch.cuda.default_stream(fabric.device))
+        # A receive may be posted long before its send, so it counts only if it may be what holds up the stream.
+        running = [work for work in fabric.running() if is_stream_stalled or not work.is_message]
+        if running and running[0].reached.query():
+            return WaitsFor.COLLECTIVE
+        # An operation on another stream may be queued behind a receive.
+        is_in_kernel = is_stream_stalled or (running and len(running) == len(fabric.running()))
+        return WaitsFor.KERNEL if is_in_kernel else None
+
+    def _has_open_call(self) -> bool:
+        return self._session.groups.any_pending() or self._session.segment.phase is Phase.GATE
+
+    def _measure_retryable_s(self) -> float:
+        """Return the segment's `stalled_s`."""
+        session = self._session
+        fabric = session.fabric
+        is_stalled = (
+            self._wait.stalled_s > 0
+            and self._has_open_call()
+            and not session.groups.observing
+            and session.segment.step > 0
+            and fabric is not None
+            and not fabric.is_held_up_locally()
+        )
+        self._retryable_s = self._retryable_s + INTERVAL_S if is_stalled else 0.0
+        is_due = is_stalled and self._retryable_s >= timeout_s(session, "collective")
+        return self._retryable_s if is_due and session.groups.can_retry() else 0.0

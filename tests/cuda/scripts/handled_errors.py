@@ -42,6 +42,7 @@ def own_hook():
 
 
 def assert_in_cublas():
+    Path(sys.argv[2], "assert_in_cublas").unlink()  # an index error recurs
     control.inject_cuda_error(710)  # cudaErrorAssert
     raise RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED")
 

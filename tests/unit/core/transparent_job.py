@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
-from keepstep.core.actions import Persist, StartDrill, StartWorker
-from keepstep.core.events import AgentJoined, CensusTaken, DrillFinished, ModeChosen, Progressed, WorkerIdle
+from keepstep.core.actions import KillWorker, Persist, StartDrill, StartWorker
+from keepstep.core.events import (
+    AgentJoined,
+    CensusTaken,
+    DrillFinished,
+    ModeChosen,
+    Progressed,
+    StateDescribed,
+    StateReceived,
+    WorkerIdle,
+)
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.launch import BEFORE_INIT
 from tests.unit.core.harness import Job, of
@@ -36,6 +45,33 @@ def training(**config) -> Job:
     job = in_setup(**config)
     job.send(Progressed(worker=0, generation=0, step=5, published=5))
     return job
+
+
+def with_shards(shards: str, **config) -> Job:
+    """Return a job like `training` without mirrors. Ranks with the same letter are replicas."""
+    job = training(world_size=len(shards), redundancy="off", **config)
+    for rank, shard in enumerate(shards):
+        job.send(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place=shard))
+    return job
+
+
+def killed(job: Job) -> list[int]:
+    return [action.worker for action in of(KillWorker, job.past)]
+
+
+def replace_killed(job: Job) -> None:
+    """Let the killed workers exit, and their replacements start and receive their state."""
+    for worker in job.machine.state.members.alive():
+        if not worker.active:
+            job.die(worker.number)
+    job.advance_time(0.1)
+    wait_for_ranks(job)
+    for worker in job.machine.state.incident.replacements.values():
+        job.send(
+            StateReceived(
+                worker=worker, generation=job.generation.number, transfer_s=0.1, bytes=1, sources=()
+            )
+        )
 
 
 def wait_for_ranks(job: Job) -> None:

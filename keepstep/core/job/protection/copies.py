@@ -76,6 +76,16 @@ def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) 
     return any(has_state(state, number) for number in survivors) or rebuilds_without_survivor(state)
 
 
+def has_other_copy(state: JobState, number: int, lost: Collection[int]) -> bool:
+    """Return whether the state of a member, if it has any, is also with an agent or with a worker that is not `lost`."""
+    rank = state.rank_of(number)
+    if rank is None or not has_state(state, number):
+        return True
+    is_stashed = state.incident is not None and state.shards.get(rank) in state.incident.stashed_shards
+    has_replica = any(worker.number not in lost for worker in live_holders(state, rank))
+    return is_stashed or has_replica or bool(mirror_nodes(state, rank))
+
+
 def survives_without_nodes(state: JobState, rank: int, lost: Collection[str]) -> bool:
     """Return whether a connected node other than these is known to hold the state of `rank`."""
     connected = state.peer_directory.connected_nodes

@@ -78,3 +78,10 @@ def test_retries_back_off_for_an_hour():
         policy.note_retry(both(step=step), 0.0)
         assert policy.decide(both(step=step), 1e6, 0.0) is None
     assert_limit(policy, both(), 15, now_s=BACKOFF_LASTS_S)
+
+
+def test_collective_counts_as_stuck_without_the_gil_only_if_it_is_open_on_all():
+    policy = CollectiveRetryPolicy(15.0)
+    assert "all_reduce #5" in policy.find_stuck(both(), 30.0)
+    for views in (*NEVER.values(), [view(0, open=False), view(1)], both(usual_s=8.0)):
+        assert policy.find_stuck(views, 30.0) is None

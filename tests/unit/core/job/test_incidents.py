@@ -71,7 +71,7 @@ def test_failure_report_of_an_older_generation_is_ignored() -> None:
 
 
 def test_repeated_failed_generations_end_the_job() -> None:
-    job = training(same_map_limit=2)
+    job = training(same_map_limit=2, max_restarts=0)
     for _ in range(3):
         report_failure(job, 1)
         job.advance_time(0.2)

@@ -1,0 +1,51 @@
+"""Choose the next step when generations keep failing although no worker has died.
+
+The steps are: reconnect, restart the reporting worker in place, restart the others in place, and restart all ranks.
+"""
+
+from __future__ import annotations
+
+from keepstep.core.job.restoring import can_restore, kill_to_restart
+from keepstep.core.state.job_state import JobState
+
+# A generation that fails sooner has met an error, such as a store that is restarting. Another attempt is cheap then.
+SHORTEST_TIMEOUT_S = 10.0
+MAX_TIMEOUTS = 3
+
+
+def count_failed_generation(state: JobState, now_s: float) -> None:
+    """Count a failure report that no death explains. The incident must be open."""
+    assert state.incident is not None
+    announced_s = state.incident.announced_s
+    state.failed_generations.count += 1
+    if announced_s is not None and now_s - announced_s >= SHORTEST_TIMEOUT_S:
+        state.failed_generations.timed_out += 1
+
+
+def may_reconnect(state: JobState) -> bool:
+    """Return whether the same workers get another generation."""
+    failed = state.failed_generations
+    return failed.count <= state.config.same_map_limit and failed.timed_out < MAX_TIMEOUTS
+
+
+def restart_in_place(state: JobState, reporter: int, now_s: float) -> bool:
+    """Restart the next suspects whose state exists elsewhere. Returns False if none are left.
+
+    A broken worker reports its own error. If restarting it does not help, it was waiting for another one.
+    """
+    assert state.newest is not None and state.incident is not None
+    failed = state.failed_generations
+    restarted = set(state.incident.restarted_in_place)
+    # The last holder of a shard stays, which should be one that is known to respond, or else a new one.
+    everyone = sorted(
+        state.newest.ranks, key=lambda number: (number == reporter, state.member_ranks[number] in restarted)
+    )
+    for suspects in ([reporter], everyone)[failed.restarts :]:
+        failed.restarts += 1
+        for number in suspects:
+            if can_restore(state, {number}):
+                text = f"has not resumed training in {failed.count - 1} generations"
+                kill_to_restart(state, state.members.workers[number], text, now_s)
+        if state.gone():
+            return True
+    return False

@@ -1,0 +1,138 @@
+"""Decide whether a replacement retries the step in which a rank has raised an exception.
+
+No list tells all faults of a node from the script's errors: a killed loader worker and a lost file system raise
+ordinary exceptions. An error of the script shows on every rank, or shows again.
+
+The worker waits for the decision before its exit handlers run, because they may close a tracker's run or delete
+files that a replacement needs. It is either killed, or gets `RefuseRetry` and ends as it would without Keepstep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from keepstep.core.actions import RefuseRetry
+from keepstep.core.events import ExceptionRaised
+from keepstep.core.job.failures.worker_loss import member_lost
+from keepstep.core.job.progress import advance_published
+from keepstep.core.job.restoring import can_replace, can_restore, is_warming_up, reserve_own_slot
+from keepstep.core.state.incident import EXCEPTION, SCRIPT_ERROR, TRACEBACK
+from keepstep.core.state.job_state import JobState, PendingExit
+
+GATHER_S = 3.0  # how long the other ranks have, after each exception, to raise one too
+MAX_RETRIES = 5
+BUDGET_PERIOD_S = 3600.0
+MAX_STORED_CHARACTERS = 4000  # each ledger entry of the incident repeats the traceback
+
+
+def exception_raised(state: JobState, event: ExceptionRaised, now_s: float) -> None:
+    """Note the exception. `advance_retries` answers the worker."""
+    retries = state.exception_retries
+    if not state.is_member(event.worker) or is_warming_up(state, event.worker):
+        state.actions.append(RefuseRetry(worker=event.worker))
+        return
+    worker = state.members.workers[event.worker]
+    worker.step = max(worker.step, event.step)
+    advance_published(state, event.worker, event.published)
+    if not retries.pending:
+        retries.first_raised_s = now_s
+    retries.pending[event.worker] = event
+    retries.decide_s = now_s + GATHER_S
+
+
+def advance_retries(state: JobState, now_s: float) -> None:
+    """Answer the waiting workers, if that is due. Call before anything can start a generation that includes them."""
+    retries = state.exception_retries
+    if retries.decide_s is None:
+        return
+    is_training = state.setup_over and not (
+        state.ending or state.stopping or state.finishing or state.checkpoints.last or state.announced_exits
+    )
+    is_complete = len(retries.pending) >= state.config.world_size
+    is_urgent = bool(state.incident or state.failure_report or state.gone())
+    if is_training and not (is_complete or is_urgent) and now_s < retries.decide_s:
+        return
+    errors = [
+        error
+        for number, error in retries.pending.items()
+        if state.is_member(number) and state.members.workers[number].active
+    ]
+    retries.pending = {}
+    retries.decide_s = None
+    if errors and is_training and not _ends_retry(state, errors, now_s) and _may_retry(state, errors, now_s):
+        _retry(state, errors, now_s)
+    else:
+        state.actions.extend(RefuseRetry(worker=error.worker) for error in errors)
+
+
+def _ends_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> bool:
+    """End the job and return True if a retried exception has recurred, or if all other ranks have followed it."""
+    steps = {error.step for error in errors}
+    earlier = {rank: error for rank, error in state.exception_retries.retried.items() if error.step in steps}
+    ranks = {state.member_ranks[error.worker] for error in errors}
+    recurred = ranks & earlier.keys()
+    if not earlier or not (recurred or len(ranks | earlier.keys()) == state.config.world_size):
+        return False
+    rank = min(recurred or earlier)
+    original = earlier[rank]
+    name = f"rank {rank}: worker {original.worker}"
+    state.log(f"the retry has failed. The first error was in {name}\n{original.traceback}".rstrip(), "error")
+    if state.incident is not None and all(victim.cause == EXCEPTION for victim in state.incident.victims):
+        state.incident.evidence[SCRIPT_ERROR] = True
+    state.ending = PendingExit(
+        exit_code=original.exit_code,
+        reason=f"the script failed in {name} at step {original.step}: {original.summary}",
+        until_s=now_s + state.config.exit_wait_s,
+        awaits=errors[0].worker,
+        keeps_exit_code=True,
+        by="script",
+    )
+    return True
+
+
+def _may_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> bool:
+    workers = {error.worker for error in errors}
+    if len(workers) >= state.config.world_size:
+        return False
+    retries = state.exception_retries
+    retries.times_s = [time_s for time_s in retries.times_s if now_s - time_s < BUDGET_PERIOD_S]
+    if not can_restore(state, workers):
+        why = "the rank could not be restored"
+    elif not can_replace(state, len(workers), now_s):
+        why = (
+            f"there is no spare, and the restart limit is reached (max restarts {state.config.max_restarts})"
+        )
+    elif len(retries.times_s) >= MAX_RETRIES and not _is_retrying(state):
+        why = f"there were {MAX_RETRIES} retries within {BUDGET_PERIOD_S / 60:.0f} minutes"
+    else:
+        return True
+    state.log(f"the exception in {state.name(errors[0].worker)} is not retried: {why}", "warning")
+    return False
+
+
+def _is_retrying(state: JobState) -> bool:
+    """Return whether the open incident has been charged. One fault may reach a node's ranks one after another."""
+    return state.incident is not None and TRACEBACK in state.incident.evidence
+
+
+def _retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
+    retries = state.exception_retries
+    if not _is_retrying(state):
+        retries.times_s.append(now_s)
+    free_spares = len(state.reserves()) - len(state.gone())
+    for position, error in enumerate(errors):
+        worker = state.members.workers[error.worker]
+        retries.retried[state.member_ranks[error.worker]] = error
+        first_line = error.summary.partition("\n")[0]
+        member_lost(
+            state, worker, EXCEPTION, f"raised an exception ({first_line})", now_s, retries.first_raised_s
+        )
+        # A start in place is free, so all of --max-restarts is left if the exception recurs.
+        if position >= free_spares:
+            reserve_own_slot(state, worker, now_s)
+        state.kill(error.worker, error.summary)
+    first = errors[0]
+    assert state.incident is not None
+    state.incident.evidence.setdefault(TRACEBACK, first.traceback[-MAX_STORED_CHARACTERS:])
+    state.last_exit_code = first.exit_code
+    state.log(f"a replacement retries step {first.step} once, after\n{first.traceback}".rstrip(), "warning")

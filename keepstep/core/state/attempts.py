@@ -1,0 +1,53 @@
+"""The controller's memory of what it has tried against exceptions, stalls and recoveries that fail."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from keepstep.core.events import ExceptionRaised
+
+
+@dataclass(slots=True, kw_only=True)
+class ExceptionRetries:
+    """The state of `keepstep.core.job.failures.exceptions`.
+
+    Attributes:
+        pending: By worker, the exceptions whose workers wait for a decision, which is due at `decide_s`.
+        retried: By rank, the latest exception that was retried.
+        times_s: When the recent retries began.
+    """
+
+    pending: dict[int, ExceptionRaised] = field(default_factory=dict)
+    first_raised_s: float = 0.0
+    decide_s: float | None = None
+    retried: dict[int, ExceptionRaised] = field(default_factory=dict)
+    times_s: list[float] = field(default_factory=list)
+
+
+@dataclass(slots=True, kw_only=True)
+class StallHistory:
+    """The state of `keepstep.core.job.failures.stalls`.
+
+    Attributes:
+        watched_s: By worker, the length of a stall that would lead to a recovery if it went on.
+        longest_harmless_s: The longest such stall that has ended by itself.
+        recovered_step: The step at which a stall has last led to a recovery.
+    """
+
+    watched_s: dict[int, float] = field(default_factory=dict)
+    longest_harmless_s: float = 0.0
+    recovered_step: int | None = None
+
+
+@dataclass(slots=True, kw_only=True)
+class FailedGenerations:
+    """The generations of the open incident that have failed without a death.
+
+    Attributes:
+        timed_out: Those that failed only after a wait.
+        restarts: Those that were answered by a restart in place.
+    """
+
+    count: int = 0
+    timed_out: int = 0
+    restarts: int = 0

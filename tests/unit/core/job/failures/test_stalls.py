@@ -1,0 +1,107 @@
+"""What the controller does about stalled GPUs, blocked interpreters and recoveries that keep failing."""
+
+from __future__ import annotations
+
+import pytest
+
+from keepstep.core.actions import EndJob
+from keepstep.core.events import RanksStalled
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from tests.unit.core.harness import of, report_failure, report_plan
+from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, with_shards
+
+
+def stall(job, **fields):
+    job.send(RanksStalled(generation=job.generation.number, **fields))
+    job.advance_time(0.2)
+
+
+def test_stalled_gpu_is_replaced_once_per_step():
+    job = with_shards("aa")
+    stall(job, in_kernel_s={1: 30.0})
+    replace_killed(job)
+    stall(job, in_kernel_s={2: 300.0})
+    assert killed(job) == [1] and job.generation.ranks == (0, 2)
+
+
+@pytest.mark.parametrize(
+    ("shards", "config", "fields"),
+    [
+        ("aa", {}, {"in_kernel_s": {1: 29.0}}),
+        ("aa", {}, {"in_kernel_s": {0: 1.0, 1: 99.0}}),
+        ("ab", {}, {"in_kernel_s": {1: 99.0}}),
+        ("aa", {"hang_timeout_s": 0}, {"in_kernel_s": {1: 999.0}}),
+        ("aa", {"stall_timeout_s": 100.0}, {"in_kernel_s": {1: 99.0}}),
+        ("aa", {"spares": 0, "max_restarts": 0}, {"in_kernel_s": {1: 99.0}}),
+        ("aa", {}, {"in_collective_s": {0: 9999.0}}),
+        ("aa", {}, {"in_collective_s": {0: 99.0}, "holding_gil_s": {1: 99.0}}),
+        ("aa", {}, {"holding_gil_s": {0: 9999.0, 1: 9999.0}}),
+        ("aa", {}, {"holding_gil_s": {0: 99.0, 1: 99.0}, "stuck_collective": "all_reduce #5"}),
+        ("aa", {}, {"on_host_s": {0: 99.0}, "overdue_s": 20.0}),
+    ],
+)
+def test_job_that_may_be_healthy_is_left_alone(shards, config, fields):
+    job = with_shards(shards, **config)
+    stall(job, **fields)
+    assert not job.persisted("incident")
+
+
+def test_stall_that_ended_by_itself_raises_the_limit():
+    job = with_shards("aa")
+    stall(job, in_kernel_s={1: 25.0})
+    stall(job, in_kernel_s={0: 49.0})
+    assert not killed(job)
+    stall(job, in_kernel_s={0: 50.0})
+    assert killed(job) == [0]
+
+
+def test_hang_timeout_reconnects_ranks_that_are_all_blocked():
+    job = with_shards("ab")
+    stall(job, in_collective_s={0: 600.0}, holding_gil_s={1: 600.0})
+    assert job.generation.number == 1 and "all ranks are blocked" in job.log_text()
+
+
+def test_one_of_the_blocked_replicas_stays():
+    job = with_shards("aaa")
+    kill_rank(job, 2)
+    for _ in range(2):
+        stall(job, holding_gil_s={0: 999.0, 1: 999.0, 3: 999.0})
+    assert killed(job) == [0] and job.log_text().count("holds the only copy") == 1
+
+
+@pytest.mark.parametrize("has_voted", [False, True])
+def test_replica_counts_as_stashed_if_it_restarted_before_the_vote(has_voted):
+    job = with_shards("aaa")
+    kill_rank(job, 2)
+    if has_voted:
+        report_plan(job, 0, 5)
+    job.die(0, status=EXIT_RESTART_IN_PLACE)
+    stall(job, holding_gil_s={1: 30.0})
+    assert killed(job) == ([] if has_voted else [1])
+
+
+def test_survivor_that_outlives_sigkill_gets_a_spare():
+    job = with_shards("aaa", spares=2)
+    kill_rank(job, 2)
+    stall(job, holding_gil_s={0: 30.0})
+    assert job.generation.ranks == (0, 1, 3)
+    job.advance_time(31.0)
+    assert job.generation.ranks == (4, 1, 3)
+
+
+@pytest.mark.parametrize("max_restarts", [None, 1])
+def test_recovery_escalates_within_five_timeouts(max_restarts):
+    job = with_shards("aaa", spares=0, max_restarts=max_restarts)
+    report_failure(job, 0)
+    kills = []
+    for _ in range(5):
+        job.advance_time(600.0)
+        before = len(killed(job))
+        report_failure(job, job.generation.ranks[0])
+        job.advance_time(0.2)
+        kills.append(killed(job)[before:])
+        if len(kills) < 5:
+            replace_killed(job)
+    assert kills == [[], [], [0], [1, 2], [3, 4, 5] if max_restarts else []]
+    assert bool(of(EndJob, job.past)) == (max_restarts is None)
+    assert "5 consecutive generations failed" in job.log_text()
