@@ -1,7 +1,8 @@
 """What a healthy step costs on GPUs in both modes, and the memory of a transfer, counted on the CUDA stub.
 
-The stub says nothing about speed, so no time is reported. This runs in the CUDA lane's environment (CUDA_VENV,
-default build/venv-cuda) and builds it first if necessary, which downloads several gigabytes.
+The stub says nothing about speed. The only time is that to notice a stuck GPU, which timeouts determine. This runs in
+the CUDA lane's environment (CUDA_VENV, default build/venv-cuda) and builds it first if necessary, which downloads
+several gigabytes.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ COUNTERS = ("host_waits", "host_copies", "synchronizations", "nccl_operations")
 STATE_MIB = 2048
 UNMODIFIED = JOB.with_name("transparent_step_counts.py")
 LAYOUTS = (("DDP", "ddp", 2), ("FSDP2 with mirrors", "fsdp", 2), ("HSDP 2x2", "hsdp", 4))
+STUCK_GPU = JOB.with_name("stuck_gpu.py")
 TIMEOUT_S = 900
 
 
@@ -115,6 +117,18 @@ def transparent_figures(layers: int) -> dict[str, float]:
     return figures | {"kernel_ratio": figures["fsdp_kernel_ratio"]}
 
 
+def stuck_gpu_detect_s() -> float:
+    """Return the time from the launch of a kernel that never ends to the incident that names its rank."""
+    with tempfile.TemporaryDirectory() as folder:
+        with LaunchedJob(STUCK_GPU, [], ranks=2, spares=1, run_dir=Path(folder, "run")) as job:
+            status = job.wait_for_exit(timeout_s=TIMEOUT_S, each_poll=job.reader.poll)
+            incidents = job.incidents()
+            if status or [(incident["rank"], incident["steps_lost"]) for incident in incidents] != [(1, 0)]:
+                sys.exit(f"the stuck GPU was not replaced:\n{job.last_output()}")
+        launched_s = float(Path(folder, "run/logs/worker-1.stdout").read_text())
+        return round(float(incidents[0]["opened_s"]) - launched_s, 1)
+
+
 def main(options: Options) -> None:
     steps = 5 if options.quick else 100  # a full run spans one replica comparison period
     rows = []
@@ -132,6 +146,9 @@ def main(options: Options) -> None:
     print(f"transferring {STATE_MIB} MiB of state over NCCL and over TCP", flush=True)
     figures["transfer_host_mb"] = transfer_host_mb(STATE_MIB)
     print(f"extra host memory: {figures['transfer_host_mb']} MB")
+    print("stopping a GPU of an FSDP2 job with steps of 3 s", flush=True)
+    figures["stuck_gpu_detect_s"] = stuck_gpu_detect_s()
+    print(f"noticed after {figures['stuck_gpu_detect_s']} s")
     write_results(options, figures)
 
 
