@@ -74,7 +74,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
-	soak fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
+	soak soak-gpu fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
 	cuda-legacy pythons torch plain gate extended newest all)
 
 help:
@@ -103,6 +103,7 @@ help:
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
+	@echo "make soak-gpu  $(SOAK_FAULTS) faults of GPU clusters, on the stub (SOAK_FAULTS=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
@@ -276,6 +277,10 @@ format: venv
 soak: venv
 	$(if $(SEED),KEEPSTEP_SOAK_SEED=$(SEED)) KEEPSTEP_SOAK_KILLS=$(SOAK_KILLS) $(RUN)/python -m pytest tests -m soak --timeout 3600
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.chaos.campaign --faults $(SOAK_FAULTS) $(if $(SEED),--seed $(SEED))
+
+soak-gpu: venv-cuda
+	$(CUDA_VENV)/bin/python -m tests.cuda.stub -m tests.chaos.campaign --profile gpu --faults $(SOAK_FAULTS) --rounds 12 \
+	  $(if $(SEED),--seed $(SEED))
 
 fuzz: venv
 	KEEPSTEP_FUZZ=$(FUZZ_INPUTS) $(RUN)/python -m pytest tests/unit/wire/test_fuzz.py -n 3 --timeout 0

@@ -60,6 +60,9 @@ class JobPlan:
     parallel: str
     rounds: tuple[Round, ...]
 
+    def __str__(self) -> str:
+        return f"{self.mode}, {self.parallel}"
+
     @property
     def ranks(self) -> int:
         return RANKS[self.parallel]

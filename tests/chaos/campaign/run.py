@@ -115,7 +115,7 @@ class Campaign:
         return self._site.get("/api/status")
 
     def _steps(self) -> list[int]:
-        return [lines[-1][0] if lines else 0 for lines in _results(self._folder, self._plan.ranks)]
+        return [lines[-1][0] if lines else 0 for lines in read_results(self._folder, self._plan.ranks)]
 
     def _advance(self, steps: int) -> None:
         target = max(self._steps()) + steps
@@ -177,7 +177,7 @@ class Campaign:
             self._baselines[self._plan.parallel] = expected
         assert all(found["state"] == "closed" for found in incidents), incidents
         wrong = []
-        for rank, lines in enumerate(_results(self._folder, self._plan.ranks)):
+        for rank, lines in enumerate(read_results(self._folder, self._plan.ranks)):
             assert lines[-1][0] == self._last_step, f"rank {rank} ended at step {lines[-1][0]}"
             digests = dict(expected[rank])
             wrong += [(step, rank) for step, digest in lines if digest != digests[step]]
@@ -213,7 +213,7 @@ def _permit(folder: Path, text: str) -> None:
     (folder / "permit.draft").replace(folder / "permit")
 
 
-def _results(folder: Path, ranks: int) -> Results:
+def read_results(folder: Path, ranks: int) -> Results:
     paths = (folder / f"rank-{rank}.txt" for rank in range(ranks))
     texts = (path.read_text() if path.exists() else "" for path in paths)
     return [[(int(line.split()[0]), line.split()[1]) for line in text.split("\n")[:-1]] for text in texts]
@@ -233,4 +233,4 @@ def _baseline(plan: JobPlan, folder: Path, steps: int) -> Results:
     limit_s = LIMIT_S + steps * BASELINE_STEP_LIMIT_S
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=limit_s)
     assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
-    return _results(folder, plan.ranks)
+    return read_results(folder, plan.ranks)

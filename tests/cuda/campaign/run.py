@@ -1,0 +1,212 @@
+"""Run one job of the GPU profile, with default flags and a spare node, and check it against torchrun.
+
+A job passes if it exits with code 0, every state equals the baseline's, and the guarantee blames the script for
+nothing. As an operator would, the campaign exchanges a node that has had a fault once its ranks have left.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.ledger.incidents import read_incidents
+from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
+from tests.cuda.campaign.plan import (
+    LOST_NODE,
+    NODES,
+    NVLINK,
+    RANKS,
+    RANKS_PER_NODE,
+    WITH_BLOCKED_PEER,
+    GpuFault,
+    GpuJobPlan,
+)
+from tests.integration.jobs import keepstep
+from tests.support.cluster import Cluster, Node
+from tests.support.waiting import wait_until
+from tests.transparent.harness.servers import prefork_socket
+
+SCRIPTS = Path(__file__).parent / "scripts"
+# Imported once for all workers, since a GPU job restarts many and they share few cores.
+LIBRARIES = {
+    "own_loop": (),
+    "with_trainer": ("transformers.trainer",),
+    "with_lightning": ("lightning", "hydra"),
+}
+SETTLING_STEPS = 2
+NOTICE_STEPS = 2  # an order is for a step that no rank has begun
+
+
+class GpuCampaign:
+    """One job. `totals` counts its faults, and by cause those that lost no step."""
+
+    def __init__(
+        self, plan: GpuJobPlan, folder: Path, totals: Counter[str], log: Callable[[str], object]
+    ) -> None:
+        self._plan = plan
+        self._folder = folder
+        self._totals = totals
+        self._log = log
+        self._command = (str(SCRIPTS / f"{plan.script}.py"), f"parallel={plan.parallel}")
+        self._live: dict[str, Node] = {}
+        self._faulty: set[str] = set()
+        self._job: Cluster
+
+    def run(self) -> None:
+        """Raise AssertionError if the job fails a check."""
+        self._folder.mkdir(parents=True)
+        with Cluster(
+            self._folder,
+            self._command,
+            nodes=NODES,
+            ranks_per_node=RANKS_PER_NODE,
+            spares=RANKS_PER_NODE,
+            environment=self._environment(self._folder),
+        ) as self._job:
+            for _ in range(NODES):
+                self._add_node(spare=False)
+            self._settle()
+            for fault in self._plan.faults:
+                self._play(fault)
+            last_step = self._step() + NOTICE_STEPS + 1
+            _write(self._folder / "last-step", str(last_step))
+            assert self._job.wait_for_exit(LIMIT_S) == 0, self._job.last_output()
+        self._check_guarantee()
+        self._compare(last_step)
+
+    def _environment(self, folder: Path) -> dict[str, str]:
+        modules = ("torch.distributed.fsdp", "torch.distributed.tensor", *LIBRARIES[self._plan.script])
+        return {
+            "TEST_CAMPAIGN": str(folder),
+            "TEST_PREFORK_SOCKET": prefork_socket(modules),
+            "HF_HUB_OFFLINE": "1",
+        }
+
+    def _play(self, fault: GpuFault) -> None:
+        began_s = time.monotonic()
+        known = len(self._incidents())
+        self._totals.update(["faults", f"{fault.cause}: faults"])
+        self._inject(fault)
+        self._until(lambda: self._incidents()[known:], f"an incident for {fault}")
+        self._settle()
+        new = self._incidents()[known:]
+        lost = sum(incident["steps_lost"] for incident in new)
+        self._totals.update({"no step lost": not lost, f"{fault.cause}: no step lost": not lost})
+        outcome = ", ".join(f"{incident['cause']} {incident['resolution']}" for incident in new)
+        self._log(f"  {fault}: {outcome}, {lost} lost, {time.monotonic() - began_s:.0f} s")
+        assert not any("inexact_reason" in incident for incident in new), new
+
+    def _inject(self, fault: GpuFault) -> None:
+        rows = {row["rank"]: row for row in self._job.status()["workers"] if row["rank"] is not None}
+        node = self._live[rows[fault.rank]["node"]]
+        self._faulty.add(node.name)
+        forms = {fault.rank: fault.form}
+        if fault.form == LOST_NODE:
+            self._power_off(node)
+            return
+        if fault.form == NVLINK:
+            forms = {rank: NVLINK for rank, row in rows.items() if row["node"] == node.name}
+        elif fault.form == WITH_BLOCKED_PEER:
+            forms = {fault.rank: "driver_error", fault.rank ^ 1: "full_launch_queue"}
+        pids = {rank: self._live[rows[rank]["node"]].workers()[rows[rank]["worker"]].pid for rank in forms}
+        step = self._step() + NOTICE_STEPS
+        for rank, form in forms.items():
+            _write(self._folder / f"fault-{pids[rank]}", f"{form} {step} {fault.place}")
+
+    # ---- the machines ----
+
+    def _add_node(self, *, spare: bool) -> None:
+        name = f"n{len(self._job.nodes)}"
+        self._live[name] = self._job.add(name, slots=RANKS_PER_NODE, spare=spare)
+
+    def _power_off(self, node: Node) -> None:
+        del self._live[node.name]
+        node.kill()
+        node.agent.process.wait()
+        shutil.rmtree(Path("/dev/shm", f"keepstep-{self._job.job}", node.name), ignore_errors=True)
+
+    def _settle(self) -> None:
+        """Wait until the job trains with all its copies and a healthy spare node."""
+        self._until(self._is_calm, "the end of the recovery")
+        in_use = {row["node"] for row in self._job.status()["workers"] if row["rank"] is not None}
+        for name in (self._faulty & self._live.keys()) - in_use:
+            self._live.pop(name).end()
+        if self._live.keys() <= in_use:
+            self._add_node(spare=True)
+        target = self._step() + SETTLING_STEPS
+        self._until(lambda: self._step() >= target and self._is_ready(), "a healthy job")
+
+    # ---- the job's state ----
+
+    def _is_calm(self) -> bool:
+        status = self._job.status()
+        is_open = (status["incident"] or {}).get("state") == "open"
+        return status["state"] == "running" and not is_open and not status["moves"]
+
+    def _is_ready(self) -> bool:
+        status = self._job.status()
+        spares = [
+            row
+            for row in status["workers"]
+            if row["rank"] is None and row["state"] != "starting" and row["node"] in self._live
+        ]
+        is_protected = status["protection"]["on"] and not status["unkept_ranks"]
+        return is_protected and len(spares) >= RANKS_PER_NODE and self._is_calm()
+
+    def _incidents(self) -> list[dict]:
+        return read_incidents(self._job.run.path)
+
+    def _step(self) -> int:
+        return max(lines[-1][0] if lines else 0 for lines in read_results(self._folder, RANKS))
+
+    def _until(self, reached: Callable[[], object], what: str) -> None:
+        wait_until(
+            reached,
+            LIMIT_S,
+            what,
+            poll_s=POLL_S,
+            ended=lambda: self._job.controller.exit_code is not None,
+            details=self._job.last_output,
+        )
+
+    # ---- the checks ----
+
+    def _check_guarantee(self) -> None:
+        report = json.loads(keepstep("guarantee", "report", "--json", str(self._job.run.path)))
+        blamed = [failure for failure in report["incidents"] if not failure["supported"]]
+        assert report["incidents"] and not blamed, blamed
+
+    def _compare(self, last_step: int) -> None:
+        folder = self._folder / "baseline"
+        folder.mkdir()
+        _write(folder / "last-step", str(last_step))
+        # fmt: off
+        command = [
+            sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
+            "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", *self._command,
+        ]
+        # fmt: on
+        environment = {**os.environ, **self._environment(folder), "GLOO_SOCKET_IFNAME": "lo"}
+        done = subprocess.run(
+            command, env=environment, cwd=folder, capture_output=True, text=True, timeout=LIMIT_S + last_step
+        )
+        assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
+        pairs = zip(read_results(folder, RANKS), read_results(self._folder, RANKS), strict=True)
+        for rank, (expected, actual) in enumerate(pairs):
+            wrong = set(expected) ^ set(actual)
+            assert not wrong, f"rank {rank} differs from the baseline at step {min(wrong)[0]}"
+        self._totals.update(jobs=1, identical=1)
+        self._log(f"  identical: {last_step} steps")
+
+
+def _write(path: Path, text: str) -> None:
+    draft = path.with_suffix(".draft")
+    draft.write_text(text)
+    draft.replace(path)
