@@ -131,9 +131,9 @@ class CheckpointService:
             case FindCheckpoints():
                 return self._find(directory, request)
             case CommitCheckpoint():
-                self._commit(directory, request)
+                committed = self._commit(directory, request)
                 # Deleting can take long, and a job that is stopping has no time for it.
-                loop.call_soon_threadsafe(self._send, CheckpointCommitted(node=self._node, name=request.name))
+                loop.call_soon_threadsafe(self._send, committed)
                 self._prune(directory, loop)
             case DiscardCheckpoint(name=name):
                 if all(entry.name != name for entry in checkpoints.list_checkpoints(directory)):
@@ -158,7 +158,12 @@ class CheckpointService:
             raise ValueError(usable.problem)
         found = tuple(
             StoredCheckpoint(
-                name=one.name, step=one.step, world_size=one.world_size, mode=one.mode, problem=one.problem
+                name=one.name,
+                step=one.step,
+                world_size=one.world_size,
+                mode=one.mode,
+                problem=one.problem,
+                has_nan=one.has_nan,
             )
             for one in entries
         )
@@ -166,9 +171,9 @@ class CheckpointService:
             node=self._node, serial=request.serial, checkpoints=found, progress=read_progress(directory)
         )
 
-    def _commit(self, directory: Path, request: CommitCheckpoint) -> None:
+    def _commit(self, directory: Path, request: CommitCheckpoint) -> CheckpointCommitted:
         assert self._job is not None
-        checkpoints.commit(
+        manifest = checkpoints.commit(
             directory,
             request.name,
             step=request.step,
@@ -177,6 +182,7 @@ class CheckpointService:
             mode=request.mode,
             job=self._job.job,
         )
+        return CheckpointCommitted(node=self._node, name=request.name, has_nan=manifest.has_nan)
 
     def _prune(self, directory: Path, loop: asyncio.AbstractEventLoop) -> None:
         try:

@@ -56,6 +56,7 @@ class CheckpointManifest:
         lineage: The digest of the history of those steps.
         sequence: Counts the commits in the checkpoint directory. After a rollback, steps do not.
         created: The time of the commit, in UTC.
+        has_nan: Whether a trained weight holds NaN. Earlier releases did not record it.
     """
 
     step: int
@@ -67,6 +68,7 @@ class CheckpointManifest:
     job: str = ""
     sequence: int = 0
     created: str = ""
+    has_nan: bool = False
 
     @property
     def size_bytes(self) -> int:
@@ -136,7 +138,7 @@ def _validated(content: Mapping[str, Any], file: Path) -> CheckpointManifest:
             raise DamagedError(f"{file}: the entry of {name!r:.60} is invalid")
     numbers = {key: field(content, key, int) for key in ("step", "world_size", "sequence")}
     texts = {key: field(content, key, str) for key in ("lineage", "mode", "torch", "job", "created")}
-    return CheckpointManifest(files=files, **numbers, **texts)
+    return CheckpointManifest(files=files, has_nan=content.get("has_nan") is True, **numbers, **texts)
 
 
 def read_verified(path: Path, name: str, files: Mapping[str, FileSum]) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -36,6 +36,7 @@ class Piece:
         paths: The names under which plain PyTorch loads it.
         group: Pieces of different groups never share a file.
         position: None for a tensor that is not a shard.
+        is_trained: Whether it is a weight that is being trained. Other tensors may hold NaN on purpose.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Piece:
     paths: tuple[KeyPath, ...] = ()
     group: str = ""
     position: ShardPosition | None = None
+    is_trained: bool = False
 
 
 def stage(
@@ -51,6 +53,7 @@ def stage(
     paths: Mapping[str, Sequence[KeyPath]] = {},
     groups: Mapping[str, str] = {},
     positions: Mapping[str, ShardPosition] = {},
+    trained: Collection[str] = (),
     rank: int | None = None,
     copy: bool = True,
 ) -> list[Piece]:
@@ -61,6 +64,7 @@ def stage(
         groups: See `Piece`. Only files with equal content are shared between ranks, so keep replicated
             tensors apart from others.
         positions: Those of the shards that are not DTensors.
+        trained: The names of the weights that are being trained.
         rank: The rank whose shards these are. Default: this one.
         copy: Copy to host memory now. Otherwise the tensors must not change until they are written.
 
@@ -84,6 +88,7 @@ def stage(
                 tuple(map(tuple, paths.get(name, ()))),
                 groups.get(name, ""),
                 positions.get(name) or locate(tensor, local.shape, rank),
+                is_trained=name in trained,
             )
         )
     return pieces
@@ -103,6 +108,18 @@ def on_host(tensor: Tensor, *, copy: bool = False) -> Tensor:
     if not copy and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
         return tensor
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+
+
+def real_values(tensor: Tensor) -> Tensor | None:
+    """Return a view of a tensor's floats, or None if it has none that PyTorch can reduce, as with 8-bit floats."""
+    values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    return values if values.is_floating_point() and values.itemsize > 1 and values.numel() else None
+
+
+def has_nan(tensor: Tensor) -> bool:
+    """Return whether a tensor in host memory holds a NaN. Unlike `isnan`, a maximum needs no temporary."""
+    values = real_values(tensor)
+    return values is not None and math.isnan(values.amax().item())
 
 
 def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> ShardPosition | None:

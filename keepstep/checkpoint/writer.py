@@ -18,7 +18,7 @@ from keepstep.checkpoint import data_files, layout
 from keepstep.checkpoint.data_files import Range
 from keepstep.checkpoint.export import Export
 from keepstep.checkpoint.manifest import CheckpointError, CheckpointManifest, FileSum
-from keepstep.checkpoint.pieces import Piece, on_host
+from keepstep.checkpoint.pieces import Piece, has_nan, on_host
 
 FILE_BYTES = 256 << 20  # a data file is larger only if it holds a single tensor
 
@@ -45,6 +45,7 @@ def complete_if_last(path: Path, world_size: int) -> None:
     files: dict[str, FileSum] = {}
     ranges: dict[str, list[Range]] = {}
     needed: set[str] = set()
+    any_has_nan = False
     for rank in range(world_size):
         data = (path / layout.index_file(rank)).read_bytes()
         index = json.loads(data)
@@ -56,6 +57,7 @@ def complete_if_last(path: Path, world_size: int) -> None:
             files[name] = FileSum(written["bytes"], written["sha256"])
             ranges[name] = written.get("ranges", [])
         needed.update(entry["file"] for entry in index["tensors"].values())
+        any_has_nan |= index["has_nan"]
         export.add(rank, index["tensors"].values())
     if missing := sorted(needed - files.keys()):
         raise CheckpointError(f"no rank finished writing {path / missing[0]}")
@@ -63,7 +65,9 @@ def complete_if_last(path: Path, world_size: int) -> None:
     files[layout.DCP_METADATA] = _sum_of((path / layout.DCP_METADATA).read_bytes())
     sums = "".join(f"{file.sha256}  {name}\n" for name, file in sorted(files.items()))
     layout.write_atomically(path / layout.SUMS, sums.encode())
-    draft = CheckpointManifest(torch=str(torch.__version__), files=dict(sorted(files.items())), **shared)
+    draft = CheckpointManifest(
+        torch=str(torch.__version__), files=dict(sorted(files.items())), has_nan=any_has_nan, **shared
+    )
     layout.write_atomically(path / layout.DRAFT, draft.encode())
     layout.sync(path)
 
@@ -120,6 +124,7 @@ class _PartWriter:
         self._part = part
         self.created: list[Path] = []
         self._written: dict[str, dict[str, Any]] = {}
+        self._has_nan = False
 
     def write(self) -> int:
         part = self._part
@@ -134,6 +139,7 @@ class _PartWriter:
             "step": part.step,
             "lineage": part.lineage,
             "mode": part.mode,
+            "has_nan": self._has_nan,
             "info": dict(part.info),
             "blobs": blobs,
             "tensors": {piece.name: tensors[piece.name] for piece in part.pieces},
@@ -161,6 +167,9 @@ class _PartWriter:
     def _write_batch(self, pieces: Sequence[Piece]) -> dict[str, dict[str, Any]]:
         """Write one data file unless another rank has claimed it. Returns the pieces' index entries."""
         tensors = [on_host(piece.tensor) for piece in pieces]
+        self._has_nan |= any(
+            piece.is_trained and has_nan(tensor) for piece, tensor in zip(pieces, tensors, strict=True)
+        )
         digests = [data_files.content_digest(tensor) for tensor in tensors]
         path = self._path / data_files.file_name(digests)
         with contextlib.suppress(FileExistsError), open(path, "xb") as file:

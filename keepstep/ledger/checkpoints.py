@@ -17,6 +17,7 @@ from pathlib import Path
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import (
     CheckpointError,
+    CheckpointManifest,
     DamagedError,
     IncompatibleError,
     check_size,
@@ -34,6 +35,7 @@ class ListedCheckpoint:
         problem: Why the manifest cannot be used. If it is set, only `name` and `newer` are meaningful.
         newer: The checkpoint may be intact: its format is newer, or permission is denied. Do not skip it.
         abandoned: Training went on without it, with another world size.
+        has_nan: A trained weight holds NaN.
     """
 
     name: str
@@ -47,6 +49,7 @@ class ListedCheckpoint:
     problem: str = ""
     newer: bool = False
     abandoned: bool = False
+    has_nan: bool = False
 
 
 def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedCheckpoint]:
@@ -94,6 +97,7 @@ def describe_checkpoint(path: Path) -> ListedCheckpoint:
         size_bytes=manifest.size_bytes,
         sequence=manifest.sequence,
         abandoned=abandoned,
+        has_nan=manifest.has_nan,
     )
 
 
@@ -114,7 +118,7 @@ def _directories(directory: Path, run: str | None) -> list[Path]:
 
 def commit(
     directory: Path, name: str, *, step: int, lineage: str, world_size: int, mode: str, job: str
-) -> None:
+) -> CheckpointManifest:
     """Make a checkpoint visible, after every rank has written its part. Repeating a commit has no effect."""
     path = directory / name
     names = os.listdir(path)
@@ -139,27 +143,38 @@ def commit(
     for leftover in (layout.DRAFT, layout.DCP_METADATA_CLAIM):
         with contextlib.suppress(OSError):
             (path / leftover).unlink()
+    return manifest
 
 
 def prune(directory: Path, keep: int, *, run: str = "") -> None:
     """Delete what is older than the newest `keep` usable checkpoints, and always keep one.
 
     Checkpoints that the user copied or renamed, and those of a newer format, neither count nor are deleted.
+    Those with NaN weights displace no others: they get the places that are left, and at least one.
     """
-    kept = 0
-    for entry in list_checkpoints(directory, run=run):
-        if entry.newer or not layout.is_own_directory(directory / entry.name):
-            continue
-        if kept >= max(1, keep):
+    entries = [
+        entry
+        for entry in list_checkpoints(directory, run=run)
+        if not entry.newer and layout.is_own_directory(directory / entry.name)
+    ]
+    places = max(1, keep)
+    nan_places = max(1, places - sum(not (entry.problem or entry.has_nan) for entry in entries))
+    for entry in entries:
+        if not places or (entry.has_nan and not nan_places):
             layout.remove(directory / entry.name)
+        elif entry.has_nan:
+            nan_places -= 1
         elif not entry.problem:
-            kept += 1
+            places -= 1
 
 
 def abandon(directory: Path) -> None:
     """Mark all checkpoints as abandoned. The newest may be the only copy of much training, so it is never pruned."""
     entries = [entry for entry in list_checkpoints(directory) if not entry.abandoned]
-    if newest := next((entry for entry in entries if not entry.problem), None):
+    usable = [entry for entry in entries if not entry.problem]
+    if newest := min(
+        usable, key=lambda entry: entry.has_nan, default=None
+    ):  # the one that a resume would load
         layout.disown(directory / newest.name)
     for entry in reversed(entries):  # after a crash, an older one must not be taken for the newest
         (directory / entry.name / layout.ABANDONED).touch()

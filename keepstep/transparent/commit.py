@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 import traceback
+from collections.abc import Iterable
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
@@ -23,11 +25,13 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
+from keepstep.transparent.tensors.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS
 from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.nan_watch import NanWatch
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
 from keepstep.worker.session.reports import ReportWriter
@@ -127,6 +131,7 @@ class CommitCoordinator:
         self._progress = progress
         self._reports = ReportWriter(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
+        self._nan_watch = NanWatch(session, self._parameters)
         self._routes = RouteTracker(script.collectives, keeps_first_heaps=session.checkpoints.enabled)
         self._uses_barriers = True
         self._is_paused = False  # the last commit point had no capture, because the job is unprotected
@@ -141,6 +146,14 @@ class CommitCoordinator:
     @property
     def _captures(self) -> bool:
         return not self._session.groups.observing
+
+    def _parameters(self) -> Iterable[Tensor]:
+        """Return the optimizers' parameters. A protected rank's layout still has them after the script has ended."""
+        if (layout := self._script.tensors.layout) is not None:
+            return layout.parameters.values()
+        return {
+            parameter for optimizer in tracked_optimizers() for parameter in traits.parameters_of(optimizer)
+        }
 
     def resume(self, record: CommitRecord, optimizer: Optimizer) -> None:
         """Continue after the commit point of `record`, which this replacement has restored."""
@@ -235,10 +248,12 @@ class CommitCoordinator:
                 session.checks.failed(_UPDATE_CHECK, FIRST_COMMUNICATION, session.machine.step_count)
 
     def _report_step(self) -> None:
-        """Write when the step ended, for the charts of step time and goodput."""
+        """Write when the step ended, for the charts of step time and goodput, and look for NaN weights."""
         session = self._session
         assert session.rank is not None
         self._reports.flush(session.rank, session.segment.step - 1, session.generation_number)
+        self._nan_watch.start(session.segment.step)
+        self._nan_watch.collect()
 
     def finish(self) -> None:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""
@@ -250,6 +265,7 @@ class CommitCoordinator:
         self._collectives.saves.wait()
         if not (self._uses_barriers and steps):
             self._collectives.wait_for_direct()
+            self._nan_watch.at_end(steps)
             return
         self._faults.end_block()
         # The worker stays masked after this barrier: it must not vote for a step that has no snapshot.
@@ -257,6 +273,7 @@ class CommitCoordinator:
             self._progress.final_step, self._progress.final_barriers = steps, 1
             session.groups.set_state(place=ScriptPlace.CLOSING)
             session.segment.enter(Phase.DONE)
+            self._nan_watch.at_end(steps)
         self._stop_barriers(ENDED_EARLY)
 
     def _begin_segment(self) -> None:

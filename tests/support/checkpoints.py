@@ -22,7 +22,7 @@ def part_of(rank: int, world_size: int, tensors: Mapping[str, Tensor], step: int
     """Return a part that exports every tensor under "model". Names that start with "own" are per-rank."""
     paths = {name: [("model", name)] for name in tensors}
     groups = {name: "own" for name in tensors if name.startswith("own")}
-    pieces = stage(tensors, paths=paths, groups=groups)
+    pieces = stage(tensors, paths=paths, groups=groups, trained={"weight"})
     return CheckpointPart(
         rank, world_size, step, f"lineage {step}", MODEL_AWARE, pieces, {"record": b"rank %d" % rank}
     )

@@ -47,6 +47,7 @@ def list_(
             f"step {entry.step}, {counted(entry.world_size, 'rank')}, {entry.mode}, {size(entry.size_bytes)}"
         )
         facts += ", abandoned in a resize" if entry.abandoned else ""
+        facts += ", NaN weights" if entry.has_nan else ""
         echo(f"{entry.name}: {entry.problem or f'{facts}, job {entry.job}'}")
 
 
@@ -104,6 +105,8 @@ def export(
     echo(
         *(f"{output / name}: step {entry.step}, {size(count)}" for name, count in sorted(plan.sizes.items()))
     )
+    if entry.has_nan:
+        warn(f"warning: {entry.name} has NaN weights: `keepstep checkpoint list` shows which others do")
     for warning in plan.warnings:
         warn(f"warning: {warning}")
 

@@ -47,6 +47,7 @@ class StoredCheckpoint:
     world_size: int
     mode: str
     problem: str = ""
+    has_nan: bool = False  # in a trained weight
 
 
 @message("TrainingProgress")

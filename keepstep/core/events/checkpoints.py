@@ -81,6 +81,7 @@ class CheckpointCommitted(AgentEvent):
     node: str
     name: str
     error: str = ""
+    has_nan: bool = False  # in a trained weight
 
 
 @message("CheckpointsFound")

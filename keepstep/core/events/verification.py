@@ -71,6 +71,15 @@ class ReplicaChecked(WorkerEvent):
     table: bytes
 
 
+@message("NanFound")
+class NanFound(ResentEvent):
+    """A rank's trained weights hold NaN after `step` steps. The worker's last check without any was at `clean_step`."""
+
+    worker: int
+    step: int
+    clean_step: int | None = None
+
+
 @message("SourcesDiverged")
 class SourcesDiverged(WorkerEvent):
     """A replacement found that its sources differ in `names`.
@@ -115,7 +124,7 @@ class KeepPerRank:
     names: tuple[str, ...]
 
 
-ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact | RecoveryAssumed
+ReplicaEvent = ReplicaChecked | NanFound | SourcesDiverged | RecoveryInexact | RecoveryAssumed
 
 # ---- modes ----------------------------------------------------------------------------------------
 

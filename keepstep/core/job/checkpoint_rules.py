@@ -57,7 +57,7 @@ def _save_started(state: JobState, event: events.CheckpointStarted, now_s: float
     save, last = checkpoints.saves.get(event.name), checkpoints.last
     if stops and last is not None and last.emergency_save is None and (save is None or save.error):
         committed = checkpoints.closed.get(event.name)  # other ranks' reports came first
-        last.outcome = saving.saved_outcome(event.step) if committed else saving.unsaved_outcome(state)
+        last.outcome = saving.saved_outcome(state, event.step) if committed else saving.unsaved_outcome(state)
 
 
 def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_s: float) -> None:

@@ -1,6 +1,7 @@
 """The controller's response to replicas that differ: rebuild a minority, alert, or back the state up per rank.
 
 An outvoted worker is fenced and replaced like a dead one, so the recovery protocol needs no extra rule.
+NaN weights are only reported, because they reach all replicas alike.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from keepstep.core.events import (
     KeepPerRank,
+    NanFound,
     RecoveryAssumed,
     RecoveryInexact,
     ReplicaChecked,
@@ -36,6 +38,8 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
     match event:
         case ReplicaChecked():
             _replica_checked(state, event, now_s)
+        case NanFound():
+            _nan_found(state, event)
         case SourcesDiverged():
             _diverged(state, event.step, event.names, event.sources, event.outvoted, now_s)
         case RecoveryAssumed():
@@ -52,6 +56,23 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
             ):
                 incident.mark_inexact(reason)
                 state.log(f"incident {incident.number} is not verified as bit-exact: {reason}", "warning")
+
+
+def _nan_found(state: JobState, event: NanFound) -> None:
+    if state.comparisons.has_reported_nan:
+        return
+    state.comparisons.has_reported_nan = True
+    rank = state.member_ranks[event.worker]
+    state.persist("note", {"about": "nan", "rank": rank, "step": event.step, "clean_step": event.clean_step})
+    if event.clean_step is None:
+        when = f"before the check at step {event.step}"
+    else:
+        when = f"between the checks at steps {event.clean_step} and {event.step}"
+    kept = "" if state.config.checkpoints is None else ", and checkpoints without NaN are kept"
+    state.log(
+        f"weights became NaN {when} (first reported by rank {rank}). Keepstep does not stop the job{kept}",
+        "error",
+    )
 
 
 def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> None:

@@ -104,6 +104,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""
+        state.comparisons.has_reported_nan = False
         state.verification = state.verification.after_restart()
 
 
@@ -192,6 +193,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
                 del failing[str(body["check"])]
         case "fingerprint":
             state.divergence = str(body["text"])
+        case "nan":
+            state.comparisons.has_reported_nan = True
         case "finished":
             state.finishing, state.final_step = True, int(body["step"])
             state.cut_short = {int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()}

@@ -2,7 +2,7 @@
 
 The controller names one checkpoint for all ranks. If any of them finds it damaged, all start again from the next
 older one. A job never starts from step 0 while the directory holds checkpoints, unless a resize in transparent mode
-has abandoned them.
+has abandoned them. Checkpoints with NaN weights are tried last.
 """
 
 from __future__ import annotations
@@ -62,7 +62,18 @@ def checkpoints_found(state: JobState, event: CheckpointsFound, now_s: float) ->
         reason = f"cannot use --checkpoint-dir {settings(state).directory} on {event.node}: {event.error}"
         state.end(1 if checkpoints.started else EXIT_USAGE, reason, now_s, by="usage")
         return
-    checkpoints.found, checkpoints.previous = list(event.checkpoints), event.progress
+    checkpoints.found = sorted(event.checkpoints, key=lambda checkpoint: checkpoint.has_nan)
+    checkpoints.previous = event.progress
+    usable = [
+        found for found in event.checkpoints if not found.problem and found.name not in checkpoints.rejected
+    ]
+    if usable and usable[0].has_nan and not all(found.has_nan for found in usable):
+        state.note_checkpoint("skipped", name=usable[0].name, step=usable[0].step, has_nan=True)
+        state.log(
+            f"skipping checkpoint {usable[0].name}: it has NaN weights. To resume from it nevertheless, stop the "
+            "job and move the other checkpoints out of the directory",
+            "warning",
+        )
     if (previous := event.progress) is not None:
         checkpoints.trained_s = max(checkpoints.trained_s, previous.trained_s)
         checkpoints.losses = max(checkpoints.losses, previous.losses)
@@ -93,6 +104,10 @@ def choose(state: JobState, now_s: float) -> None:
         state.end(EXIT_USAGE, reason, now_s, by="usage")
     else:
         state.log(f"loading step {chosen.step} from {directory}/{chosen.name}")
+        if chosen.has_nan:
+            state.log(
+                f"{chosen.name} has NaN weights, like every usable checkpoint. {ANOTHER_DIRECTORY}", "warning"
+            )
         if chosen.mode == TRANSPARENT and not state.members.launch.mode:
             set_mode(state, TRANSPARENT, now_s)  # its ranks must know the checkpoint before the script starts
 

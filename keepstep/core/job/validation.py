@@ -19,7 +19,9 @@ MAX_RANK_BYTES = 1 << 48  # per rank; more than a process can address
 MAX_SECONDS = 1e9
 # Upper bounds by field name.
 _SCALAR_LIMITS: dict[str, float] = {
-    **dict.fromkeys(("step", "published", "recomputed", "target", "replayed", "interval"), MAX_STEPS),
+    **dict.fromkeys(
+        ("step", "clean_step", "published", "recomputed", "target", "replayed", "interval"), MAX_STEPS
+    ),
     **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes", "bytes_per_s"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds", "stall_s"), MAX_SECONDS),
 }

@@ -220,6 +220,7 @@ class ComparisonState:
 
     rounds: dict[str, dict[str, dict[int, bytes]]] = field(default_factory=dict)  # shard, lineage, worker
     rebuilt: dict[int, int] = field(default_factory=dict)  # rank -> step at which it was last outvoted
+    has_reported_nan: bool = False
 
     def add(self, shard: str, lineage: str, worker: int, table: bytes, size: int) -> dict[int, bytes] | None:
         """Store a worker's table. Returns all tables of that step once `size` workers have reported."""

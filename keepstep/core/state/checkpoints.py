@@ -107,7 +107,7 @@ class CheckpointTotals:
     resumes: int = 0
     rollbacks: int = 0
     steps_lost: int = 0  # in rollbacks and since the previous run
-    newest: Mapping[str, Any] | None = None  # the checkpoint that a rollback would load
+    newest: Mapping[str, Any] | None = None  # the checkpoint that a rollback would load, unless it has NaN
     resumed: Mapping[str, Any] | None = None  # the note about the previous run
     changed: Mapping[str, Any] | None = None  # the last note about applied changes
     ignored: Mapping[str, Any] | None = None  # the last note about changes that the checkpoint overrides
@@ -152,7 +152,7 @@ class CheckpointState:
 
     Attributes:
         node: The node whose agent accesses the directory.
-        found: The candidates for the next fresh generation, newest first. None until they are listed.
+        found: The candidates for the next fresh generation, best first. None until they are listed.
         rejected: Checkpoint -> why it is not loaded.
         previous: The progress that the directory held when it was last listed.
         abandons: The next listing first marks the snapshots in the directory as abandoned.

@@ -32,7 +32,7 @@ from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.messages import WHOLE
 from keepstep.worker.mirror.distribution import distribution_of
 from keepstep.worker.tensors import rng
-from keepstep.worker.tensors.tensors import local_part, storage_key
+from keepstep.worker.tensors.tensors import is_frozen, local_part, storage_key
 
 UNPROTECTED = "protection was off when it was saved, so it may lack state"
 
@@ -146,7 +146,10 @@ class StateCapture:
         groups |= dict.fromkeys(
             [*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank"
         )
-        return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
+        trained = {
+            name for name, parameter in self._protected.parameters().items() if not is_frozen(parameter)
+        }
+        return stage(tensors, paths=paths, groups=groups, trained=trained, rank=rank, copy=copy)
 
     def stored_layout(self, rank: int) -> StateLayout | None:
         """Fetch the layout that the first worker of `rank` has described."""

@@ -132,8 +132,14 @@ class ScratchRank:
         like = self._state_layout.tensors.get(name)
         if like is None:
             return Piece(name, tensor)
+        # A mirror's copies never require gradients.
+        is_trained = any(optimizer.state.get(tensor) for optimizer in self._optimizers.values())
         return Piece(
-            name, tensor, tuple(like.paths), position=like.position if like.shape == tensor.shape else None
+            name,
+            tensor,
+            tuple(like.paths),
+            position=like.position if like.shape == tensor.shape else None,
+            is_trained=is_trained,
         )
 
     def _optimizer_state(self, pieces: list[Piece]) -> tuple[list[StateTensor], dict[str, dict[str, Any]]]:

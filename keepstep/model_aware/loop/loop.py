@@ -42,6 +42,7 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier
 from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.nan_watch import NanWatch
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_resumed
 from keepstep.worker.session.reports import ReportWriter
@@ -49,7 +50,7 @@ from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.generators import is_generator, set_state_of, state_of
-from keepstep.worker.tensors.tensor_bytes import read_ahead
+from keepstep.worker.tensors.tensor_bytes import extend_read_ahead, read_ahead
 
 ALL_FINAL_BARRIERS = 1 << 30  # another rank has passed all final barriers
 _BLOCK_ENDED = BlockEnded()
@@ -134,6 +135,7 @@ class Loop:
         if session.device_type == "cuda":
             cuda_timing.install(session, self.barrier)
         self.digests = DigestWriter(session, reports)
+        self._nan_watch = NanWatch(session, lambda: session.protected.parameters().values())
         self.in_block = False
         self._cursor = cursor
         registered = (*session.protected.others.values(), *session.protected.per_rank.values())
@@ -318,10 +320,12 @@ class Loop:
         if self._faults.ordered:
             self._faults.at("between")
         with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
+            extend_read_ahead(self._nan_watch.start(machine.step_count))
             self.exchange.replicas.at_boundary()
             self.recorder.write_start(
                 machine.step_count, machine.lineage.digest, cursor, self.progress.final_barriers
             )
+            self._nan_watch.collect()
         if not self._described and is_due(
             machine.step_count - session.checkpoints.start_step, self.progress.resumption_due
         ):
@@ -591,6 +595,7 @@ class Loop:
         if first:
             self.progress.final_step = steps
             self.digests.at_end(steps)
+            self._nan_watch.at_end(steps)
         session.segment.enter(Phase.DONE)
         return True
 

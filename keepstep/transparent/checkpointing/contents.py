@@ -40,6 +40,7 @@ class PartContents:
     groups: dict[str, str] = field(default_factory=dict)
     cuts: dict[str, list[tuple[str, int]]] = field(default_factory=dict)
     positions: dict[str, ShardPosition] = field(default_factory=dict)
+    trained: set[str] = field(default_factory=set)
     absent: list[Path] = field(default_factory=list)
 
     def add(self, name: str, tensor: Tensor, group: str) -> None:
@@ -52,6 +53,8 @@ class PartContents:
             name += "+"
         self.add(name, tensor, group)
         self.paths[name] = named.paths
+        if named.is_trained:
+            self.trained.add(name)
         if named.position:
             self.positions[name] = named.position
         return name
@@ -94,7 +97,8 @@ def split(
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
     distinct: dict[int, _Named] = {}
     for entry in named:
-        distinct.setdefault(id(entry.tensor), _Named(entry.tensor, [], entry.position)).paths += entry.paths
+        first = _Named(entry.tensor, [], entry.position, entry.is_trained)
+        distinct.setdefault(id(entry.tensor), first).paths += entry.paths
     inside: dict[str, list[_Named]] = {}
     contents = PartContents()
     for one in distinct.values():

@@ -87,7 +87,14 @@ def _weights(
         raise RebuildError(rebuilt.inexact)
     named, notes = models.names_in_copy(rank, optimizers, copy.optimizers)
     pieces = [
-        Piece(f"replayed/{number}", entry.tensor.detach(), tuple(entry.paths), "trained", entry.position)
+        Piece(
+            f"replayed/{number}",
+            entry.tensor.detach(),
+            tuple(entry.paths),
+            "trained",
+            entry.position,
+            entry.is_trained,
+        )
         for number, entry in enumerate(named)
     ]
     return pieces, notes

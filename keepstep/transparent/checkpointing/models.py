@@ -43,6 +43,7 @@ class NamedTensor:
     tensor: Tensor
     paths: list[Path]
     position: ShardPosition | None = None
+    is_trained: bool = False  # a weight that is being trained
 
 
 class Models:
@@ -222,18 +223,27 @@ def _with_state(
     ] = {}  # the members of a family of optimizers may share a path
     models: dict[Path, str] = {}
 
-    def add(tensor: Tensor, paths: list[Path], blocks: Sequence[ShardBlock] | None) -> None:
+    def add(
+        tensor: Tensor, paths: list[Path], blocks: Sequence[ShardBlock] | None, *, is_trained: bool = False
+    ) -> None:
         if blocks is None:
-            named.append(NamedTensor(tensor, paths))
+            named.append(NamedTensor(tensor, paths, is_trained=is_trained))
         elif blocks and tensor.is_contiguous() and type(plain := tensor.detach()) is Tensor:
             for start, shape, position in blocks:
                 block = plain.view(-1).narrow(0, start, math.prod(shape)).view(shape)
-                named.append(NamedTensor(block, paths, position))
+                named.append(NamedTensor(block, paths, position, is_trained))
         else:
             notes.absent += paths
 
     for shard, paths in weights:
-        add(shard.data, paths, shard.blocks)
+        # Master weights and a mirror's copies need not require gradients.
+        has_state = any(optimizer.state.get(shard.key) for optimizer in optimizers.values())
+        add(
+            shard.data,
+            paths,
+            shard.blocks,
+            is_trained=shard.key.requires_grad or shard.is_master or has_state,
+        )
         for owner, optimizer in optimizers.items():
             if shard.blocks == () or not isinstance(state := optimizer.state.get(shard.key), dict):
                 continue

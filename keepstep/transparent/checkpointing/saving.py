@@ -117,6 +117,7 @@ class SnapshotCheckpointer:
             paths=found.paths,
             groups=found.groups,
             positions=found.positions,
+            trained=found.trained,
             rank=rank,
             copy=copy,
         )

@@ -76,6 +76,11 @@ def extend_read_ahead(tensors: Iterable[Tensor]) -> None:
     _ahead.tensors += [tensor for tensor in tensors if tensor.is_cuda]
 
 
+def bytes_read_ahead(tensor: Tensor) -> Segment | None:
+    """Return a tensor's bytes if the enclosing `read_ahead` block has fetched them."""
+    return _ahead.data.get(id(tensor))
+
+
 @contextlib.contextmanager
 def read_from(finished: StartedCopy | None) -> Iterator[list[Tensor]]:
     """Serve the block's reads from a finished copy where possible. Yields a list of all tensors that it reads."""

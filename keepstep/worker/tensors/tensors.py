@@ -19,6 +19,11 @@ def local_part(tensor: Tensor) -> Tensor:
     return tensor.detach()
 
 
+def is_frozen(parameter: Tensor) -> bool:
+    """Return whether an optimizer's parameter is not trained. Master weights are plain tensors without autograd."""
+    return isinstance(parameter, torch.nn.Parameter) and not parameter.requires_grad
+
+
 def in_memory_order(tensor: Tensor) -> Tensor:
     """Return a view with dimensions permuted into memory order, which makes channels_last contiguous."""
     if tensor.is_contiguous():

@@ -21,8 +21,8 @@ from tests.unit.core.harness import Job, of
 SPEC = CheckpointSpec(directory="/shared/checkpoints", run="abc", every_s=100.0)
 
 
-def stored(step, *, world_size=2, mode="model-aware", problem=""):
-    return StoredCheckpoint(name=f"old-{step}", step=step, world_size=world_size, mode=mode, problem=problem)
+def stored(step, *, world_size=2, mode="model-aware", **facts):
+    return StoredCheckpoint(name=f"old-{step}", step=step, world_size=world_size, mode=mode, **facts)
 
 
 class CheckpointingJob(Job):
@@ -89,9 +89,9 @@ class CheckpointingJob(Job):
             CheckpointWritten(worker=worker, name=name, rank=rank, step=step, lineage=lineage, **facts)
         )
 
-    def commit(self, error=""):
+    def commit(self, error="", **facts):
         request = of(CommitCheckpoint, self.past)[-1]
-        return self.send(CheckpointCommitted(node=request.node, name=request.name, error=error))
+        return self.send(CheckpointCommitted(node=request.node, name=request.name, error=error, **facts))
 
     def save(self, step, **facts):
         name = self.begin_save(step)

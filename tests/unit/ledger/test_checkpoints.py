@@ -139,3 +139,32 @@ def test_running_job_keeps_its_checkpoints_from_another_job(tmp_path):
         assert other_runs(tmp_path, "a") == []
         prune(tmp_path, 1, run="a")
     assert os.listdir(tmp_path) == [unfinished.name]
+
+
+@pytest.mark.parametrize(
+    ("nan_steps", "kept"),
+    [({4, 5, 6}, [6, 3, 2, 1]), ({2, 3, 4, 5, 6}, [6, 5, 1]), (range(7), [6, 5, 4]), ({2, 3}, [6, 5, 4])],
+)
+def test_checkpoints_with_nan_displace_no_others(tmp_path, nan_steps, kept):
+    for step in range(1, 7):
+        shard = torch.tensor([torch.inf, -torch.inf, torch.nan if step in nan_steps else 0])
+        save(tmp_path, step, [{"weight": shard}, {"mask": torch.tensor(torch.nan)}], run=f"run{step}")
+        prune(tmp_path, 3)
+    assert steps(tmp_path) == kept
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64, torch.complex64])
+def test_single_nan_marks_a_checkpoint(tmp_path, dtype):
+    weight = torch.ones(10_001, dtype=dtype)
+    weight[5000] = torch.nan
+    save(tmp_path, 1, [{"weight": weight[:0]}, {"weight": weight}])
+    assert list_checkpoints(tmp_path)[0].has_nan
+
+
+def test_abandoning_preserves_the_newest_checkpoint_without_nan(tmp_path):
+    save(tmp_path, 1)
+    save(tmp_path, 2, [{"weight": torch.tensor(torch.nan)}])
+    abandon(tmp_path)
+    save(tmp_path, 3)
+    prune(tmp_path, 1)
+    assert steps(tmp_path) == [3, 1]

@@ -167,7 +167,7 @@ def _assign_writers(
         return
     step = best[0]
     if step <= state.checkpoints.saved_step:
-        last.outcome = saved_outcome(state.checkpoints.saved_step)
+        last.outcome = saved_outcome(state, state.checkpoints.saved_step)
         return
     holders = {state.member_ranks[n]: n for n, offer in sorted(offers.items()) if offer == best}
     parts = {worker: [rank] for rank, worker in holders.items()}

@@ -180,19 +180,24 @@ def save_committed(state: JobState, event: CheckpointCommitted, now_s: float) ->
         return
     seconds = now_s - save.started_s
     facts = {"trigger": save.trigger, "bytes": save.bytes, "seconds": seconds, "stall_s": save.stall_s}
+    if event.has_nan:
+        facts["has_nan"] = True
     history = {"trained_s": checkpoints.trained_s, "losses": checkpoints.losses}  # for a restarted controller
     state.note_checkpoint("saved", name=save.name, step=save.step, **facts, **history)
     checkpoints.close(save.name, committed=True)
     checkpoints.failures_in_a_row = 0
     checkpoints.next_s = save.started_s + interval_s(settings(state), checkpoints)
     pause = f", training paused for {save.stall_s:.3f} s" if save.trigger == "interval" else ""
-    state.log(f"saved step {save.step} in {save.name}: {size(save.bytes)} in {seconds:.1f} s{pause}")
+    nan = " with NaN weights" if event.has_nan else ""
+    state.log(f"saved step {save.step}{nan} in {save.name}: {size(save.bytes)} in {seconds:.1f} s{pause}")
     if checkpoints.last is not None and save.is_last:
-        checkpoints.last.outcome = saved_outcome(save.step)
+        checkpoints.last.outcome = saved_outcome(state, save.step)
 
 
-def saved_outcome(step: int) -> str:
+def saved_outcome(state: JobState, step: int) -> str:
     """Describe a successful last save."""
+    if (state.checkpoints.totals.newest or {}).get("has_nan"):
+        return f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
     return f"step {step} is saved, and the same command resumes from it"
 
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from keepstep.core.actions import KillWorker
-from keepstep.core.events import FingerprintTaken, KeepPerRank, RecoveryInexact, ReplicaChecked
+from keepstep.core.actions import KillWorker, Persist
+from keepstep.core.events import FingerprintTaken, KeepPerRank, NanFound, RecoveryInexact, ReplicaChecked
+from keepstep.core.job.machine import JobMachine
 from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.replicas.comparison import ReplicaEntry, ReplicaKind, ReplicaSet, derive_sets, encode
 from tests.unit.core.harness import of, training
@@ -98,3 +99,12 @@ def test_inexact_report_counts_only_for_its_generation():
     job.resume_all(6)
     [incident] = job.persisted("incident_closed")
     assert (incident["bit_exact"], incident["inexact_reason"]) == (False, "rank 1: lost")
+
+
+def test_nan_is_reported_once_despite_a_controller_restart():
+    job = training(world_size=2)
+    job.send(NanFound(worker=1, step=6))
+    job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
+    job.send(NanFound(worker=0, step=12, clean_step=6))
+    assert [note["step"] for note in job.persisted("note") if note["about"] == "nan"] == [6]
+    assert "weights became NaN before the check at step 6" in job.log_text()

@@ -157,3 +157,28 @@ def test_hard_stop_records_the_step_for_the_next_run():
     job.die(1, step=11)
     progress = of(RecordProgress, job.past)[-1].progress
     assert (progress.step, progress.state) == (11, "ended")
+
+
+def test_rollback_skips_checkpoints_with_nan():
+    job = training()
+    lose_all_ranks(job, 10)
+    job.find(stored(9, has_nan=True), stored(6), stored(3)).start_ranks()
+    assert [note["step"] for note in job.notes("skipped") + job.notes("rolled_back")] == [9, 6]
+
+
+def test_checkpoint_with_nan_is_loaded_if_no_other_is_usable():
+    job = CheckpointingJob().find(
+        stored(9, has_nan=True), stored(6, has_nan=True), stored(3, problem="damaged")
+    )
+    assert job.start_ranks().generation.checkpoint == "old-9" and not job.notes("skipped")
+    assert "old-9 has NaN weights" in job.log_text()
+
+
+def test_last_save_with_nan_promises_no_resume():
+    job = training()
+    job.send(StopRequested(signal="SIGTERM"))
+    name = job.begin_save(11)
+    for rank in range(2):
+        job.write(name, 11, rank)
+    job.commit(has_nan=True)
+    assert "a resume prefers an earlier checkpoint" in job.state.checkpoints.last.outcome
