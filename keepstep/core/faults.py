@@ -23,15 +23,17 @@ POSITIONS = (
     "transfer_source",
     "transfer_target",
 )
-KINDS = ("kill", "stop", "miss")
+GPU_ERROR = "gpu-error"
+KINDS = ("kill", "stop", "miss", GPU_ERROR)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
     """A fault to inject into the worker of `rank` at position `at` of step `step` (0-based).
 
-    `kind` is "kill" (SIGKILL), "stop" (SIGSTOP) or "miss" (the worker does not see the commit barrier
-    complete until a failure aborts its process groups). Raises ValueError for an invalid field.
+    `kind` is "kill" (SIGKILL), "stop" (SIGSTOP), "miss" (the worker does not see the commit barrier
+    complete until a failure aborts its process groups) or "gpu-error" (the script gets a sticky CUDA error).
+    Raises ValueError for an invalid field.
     """
 
     rank: int
@@ -52,6 +54,8 @@ class Fault:
             raise ValueError(f"kind={self.kind!r} is not a fault kind; use one of: {', '.join(KINDS)}")
         if self.kind == "miss" and self.at != "gate":
             raise ValueError(f"kind=miss requires at=gate, not at={self.at}")
+        if self.kind == GPU_ERROR and self.at not in ("forward", "backward"):
+            raise ValueError(f"a GPU error requires at=forward or at=backward, not at={self.at}")
 
     def __str__(self) -> str:
         tail = "" if self.kind == "kill" else f",kind={self.kind}"
@@ -140,12 +144,13 @@ def _from_fields(text: str, fields: Mapping[str, str], kind: str) -> Fault:
         if not fields[name].isdecimal():
             raise ValueError(f"fault {text!r}: {name} must be a whole number, not {fields[name]!r}")
         numbers[name] = int(fields[name])
+    kind = fields.get("kind", kind)
     try:
         return Fault(
             rank=numbers["rank"],
             step=numbers["step"],
-            at=fields.get("at", "random"),
-            kind=fields.get("kind", kind),
+            at=fields.get("at", "forward" if kind == GPU_ERROR else "random"),
+            kind=kind,
         )
     except ValueError as error:
         raise ValueError(f"fault {text!r}: {error}") from None

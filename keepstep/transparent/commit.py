@@ -182,6 +182,7 @@ class CommitCoordinator:
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""
         session = self._session
+        self._faults.check_device()
         self._faults.end_block()
         self._files.end_segment()
         if self._uses_barriers:
@@ -259,6 +260,7 @@ class CommitCoordinator:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""
         session = self._session
         steps = session.segment.step
+        self._faults.check_device()
         self._files.end_segment()
         self._state_reports.at_end()
         self._saver.finish()

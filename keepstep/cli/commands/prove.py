@@ -17,7 +17,7 @@ from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
 if TYPE_CHECKING:
     from keepstep.tools.prove.folder import Folder
 
-FAULTS = ("kill", "stop")
+FAULTS = ("kill", "stop", "gpu-error")
 STEPS_AFTER_FAULT = 10
 
 
@@ -31,7 +31,7 @@ class _Command(ScriptCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest: list[str] = super().parse_args(ctx, list(args))
         trailing = {word.partition("=")[0].removeprefix("--") for word in ctx.params["args"] or ()}
-        if any(ctx.params[name] for name in FAULTS) or trailing.isdisjoint(FAULTS):
+        if any(ctx.params[name.replace("-", "_")] for name in FAULTS) or trailing.isdisjoint(FAULTS):
             return rest
         ctx.params.clear()
         ctx.allow_interspersed_args = ctx.ignore_unknown_options = True
@@ -56,6 +56,7 @@ def prove(
     ranks: Annotated[int, Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
     kill: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
     stop: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
+    gpu_error: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but raise a sticky CUDA error in the script, to test its exception handlers. PLACE is forward (default) or backward. Needs no GPU.")] = None,
     compare_steps: Annotated[int | None, Option(min=0, metavar="N", help="Stop each run after N steps, if the script has more; 0 compares the whole run. [default: 10 steps after the last fault]")] = None,
     spares: Annotated[int, Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
@@ -88,7 +89,7 @@ def prove(
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
-    faults = read_faults(kill or (), stop or (), ranks)
+    faults = read_faults(kill or (), stop or (), ranks, gpu_errors=gpu_error or ())
     last_fault = max(fault.step for fault in faults)
     if compare_steps and compare_steps <= last_fault:
         raise UsageError(

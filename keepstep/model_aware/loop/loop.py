@@ -462,6 +462,8 @@ class Loop:
         succeeded.
         """
         session = self.session
+        if self._faults.ordered:
+            self._faults.check_device()
         after = session.next_lineage
         if self.in_block and not self.barrier.hook.changed_weights:
             self.recorder.check_before_barrier()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.faults import Fault, parse_fault
+from keepstep.core.faults import GPU_ERROR, Fault, parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove.compare import Death
 
@@ -18,11 +18,13 @@ from keepstep.tools.prove.compare import Death
 _AT_THE_END = ("gate", "after_gate", "between", "vote", "transfer_source", "transfer_target")
 
 
-def read_faults(kills: Sequence[str], stops: Sequence[str], ranks: int) -> list[Fault]:
-    """Parse the --kill and --stop options. Raises UsageError, which names the bad option."""
+def read_faults(
+    kills: Sequence[str], stops: Sequence[str], ranks: int, *, gpu_errors: Sequence[str] = ()
+) -> list[Fault]:
+    """Parse the --kill, --stop and --gpu-error options. Raises UsageError, which names the bad option."""
     faults = [
-        _read(option, kind, text, ranks)
-        for option, kind, texts in (("--kill", "kill", kills), ("--stop", "stop", stops))
+        _read(f"--{kind}", kind, text, ranks)
+        for kind, texts in (("kill", kills), ("stop", stops), (GPU_ERROR, gpu_errors))
         for text in texts
     ]
     if not faults:

@@ -38,6 +38,9 @@ ARGUMENT_TEXT = re.compile(
 # The source location and the generic advice that gloo adds to its errors.
 GLOO_DECORATION = re.compile(r"\[/\S+:\d+\] |\. This is typically caused by.*", re.S)
 
+# Stands in for the GPU's answer once `keepstep prove` has injected an error, which also works without a GPU.
+injected_device_error: Exception | None = None
+
 
 def shorten_error(reason: str) -> str:
     """Strip gloo's source location and generic advice from an error message."""
@@ -69,6 +72,7 @@ def hardware_cause(error: BaseException, device_error: Exception | None = None) 
     """
     if isinstance(error, KeyboardInterrupt):
         return None
+    device_error = device_error or injected_device_error
     chain = [cause for cause in _chain_of(error) if isinstance(cause, RuntimeError | OSError)]
     # After an assert, every library fails in its own words.
     if any(DEVICE_ASSERT_TEXT.search(str(cause)) for cause in (*chain, device_error)):

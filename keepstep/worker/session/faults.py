@@ -15,14 +15,15 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
-from torch.nn.modules.module import register_module_forward_hook
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
 from keepstep.core.faults import (
+    GPU_ERROR,
     CheckFault,
     Fault,
     fault_from_mapping,
@@ -30,6 +31,8 @@ from keepstep.core.faults import (
     parse_check_fault,
     parse_fault,
 )
+from keepstep.worker.groups.forwarding import ForwardingGroup
+from keepstep.worker.process import error_classifier
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -38,6 +41,8 @@ SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 BACKWARDS_BEFORE_FAULT = 2
 MISS_LIMIT_S = 30.0
 YIELD_LIMIT_S = 5.0
+GPU_ERROR_TEXT = "CUDA error: uncorrectable ECC error encountered (injected by Keepstep)"
+GPU_QUERY_DELAY_S = 1.5  # about when the NCCL monitor queries the GPU of a rank without progress
 
 
 def read_faults(text: str) -> list[Fault]:
@@ -152,8 +157,31 @@ class Faults:
         return True
 
     def _inject(self, number: int, fault: Fault, *_: object) -> None:
-        if self._claim(number):
-            os.kill(os.getpid(), SIGNALS[fault.kind])
+        if not self._claim(number):
+            return
+        if fault.kind == GPU_ERROR:
+            self._break_device()
+        os.kill(os.getpid(), SIGNALS[fault.kind])
+
+    def _break_device(self) -> NoReturn:
+        """Raise a GPU error, now and in every later forward pass. It is sticky, so none of this is ever undone.
+
+        Keepstep finds it where it would find a real one: in a collective, at a commit point, when the script fails,
+        or when the rank makes no progress.
+        """
+        error_classifier.injected_device_error = torch.AcceleratorError(GPU_ERROR_TEXT)
+        register_module_forward_pre_hook(_raise_gpu_error)
+        for group_class in ForwardingGroup.__subclasses__():
+            group_class.collective = lambda *_: self.check_device()  # type: ignore[method-assign]
+        monitor = threading.Timer(GPU_QUERY_DELAY_S, self.check_device)
+        monitor.daemon = True
+        monitor.start()
+        _raise_gpu_error()
+
+    def check_device(self) -> None:
+        """End this worker if a GPU error has been injected into it. Any thread."""
+        if (error := error_classifier.injected_device_error) is not None:
+            self._session.on_device_error(error)
 
     def _inject_after(self, fault: Fault, delay_s: float) -> None:
         timer = threading.Timer(delay_s, os.kill, (os.getpid(), SIGNALS[fault.kind]))
@@ -187,6 +215,10 @@ class Faults:
         if self._update is not None:  # the step was skipped: nothing was updated
             self._update.__exit__(None, None, None)
             self._update = None
+
+
+def _raise_gpu_error(*_: object) -> NoReturn:
+    raise torch.AcceleratorError(GPU_ERROR_TEXT)
 
 
 class _InUpdate(TorchFunctionMode):

@@ -260,3 +260,21 @@ def test_signal_leaves_no_processes_or_temporary_files(
         proof.stderr.close()
     _, alive = psutil.wait_procs(descendants, timeout=30)
     assert alive == [] and list(folder.iterdir()) == []
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("mode", ["transparent", "model-aware"])
+def test_gpu_error_is_recovered_through_each_kind_of_handler(tmp_path, mode):
+    handlers = ["skip", "unrelated", "barrier", "update", "hang"] + ["leave"] * (mode == "transparent")
+    faults = [
+        f"--gpu-error=rank={number % 2},step={5 * number}" + ",at=backward" * (number % 2 == 0)
+        for number in range(1, len(handlers) + 1)
+    ]
+    script = str(SCRIPT.with_name("error_handlers.py"))
+    options = ["--spares", str(len(handlers)), "--keep", str(tmp_path / "runs")]
+    code, proof, output = prove(script, mode, *handlers, *faults, *options)
+    assert code == 0, output
+    assert [incident["cause"] for incident in proof["incidents"]] == ["hardware"] * len(handlers)
+    printed = "".join(log.read_text() for log in tmp_path.glob("runs/**/logs/*.stdout"))
+    assert all(f"{handler} handles CUDA error" in printed for handler in handlers), printed
+    assert printed.count("skip handles") > 1

@@ -447,3 +447,8 @@ def test_injection_json_includes_the_fault() -> None:
         "worker": None,
         "incident": None,
     }
+
+
+def test_gpu_error_outside_the_scripts_passes_is_rejected():
+    with pytest.raises(UsageError, match=r"--gpu-error: .* requires at=forward or at=backward"):
+        read_faults([], [], 2, gpu_errors=["rank=0,step=1,at=gate"])
