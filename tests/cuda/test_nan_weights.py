@@ -17,7 +17,7 @@ from tests.integration.checkpoints.test_nan_weights import SCRIPT, reported_rang
 def test_nan_in_shards_is_reported_and_marks_checkpoints(lane, tmp_path, mode):
     options = ["--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "4steps"]
     job = lane.run([SCRIPT, mode, "fsdp", "12", "paced"], options=options)
-    assert reported_ranges(job) == [(12, 18)]
+    assert reported_ranges(job) == [(8, 16)]
     marks = {(entry.step > 12, entry.has_nan) for entry in list_checkpoints(tmp_path / "saved")}
     assert marks == {(False, False), (True, True)}
 
@@ -28,16 +28,16 @@ def watch_many_weights():
     sent = []
     link = SimpleNamespace(welcome=WorkerSettings(), send=sent.append)
     watch = NanWatch(SimpleNamespace(worker=0, link=link, log=sent.append), lambda: weights)
-    for step in range(1, 20):
-        if step == 8:
+    for step in range(1, 80):
+        if step == 30:
             weights[-1][0] = torch.nan
         with control.count() as counters:
             watch.start(step)
             watch.collect()
         assert not counters.synchronizations and not counters.host_waits, counters
-        assert bool(counters.kernels) == (step in (6, 12)), (step, counters)
+        assert bool(counters.kernels) == (step in (1, 2, 4, 8, 16, 25, 50)), (step, counters)
         torch.cuda.synchronize()
-    assert sent == [NanFound(worker=0, step=12, clean_step=6)], sent
+    assert sent == [NanFound(worker=0, step=50, clean_step=25)], sent
 
 
 def test_check_never_synchronizes(stub):

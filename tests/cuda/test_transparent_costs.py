@@ -113,7 +113,7 @@ def keep_logits() -> None:
             optimizer.step()
             assert outputs["logits"].is_cuda
         copied_bytes.append(counters.host_copy_bytes)
-    assert sum(copied_bytes[-5:]) == 1, copied_bytes  # the result of the NaN check
+    assert not any(copied_bytes[-5:]), copied_bytes
 
 
 def test_unprotected_job_stops_copying(stub: Lane) -> None:

@@ -84,7 +84,9 @@ class NanWatch:
     def start(self, step: int) -> list[Tensor]:
         """Start a check if one is due after `step` steps. Returns tensors that the caller may `read_ahead`."""
         period = self._session.link.welcome.replica_check_steps
-        if period and step % max(1, period // ROUNDS) == 0:
+        interval = max(1, period // ROUNDS)
+        # Training often diverges at its start, so the first interval is also checked at powers of two.
+        if period and (step.bit_count() == 1 if step < interval else step % interval == 0):
             self._start(step, wait=False)
         return self._started.device_flags if self._started else []
 

@@ -181,4 +181,6 @@ def test_last_save_with_nan_promises_no_resume():
     for rank in range(2):
         job.write(name, 11, rank)
     job.commit(has_nan=True)
-    assert "a resume prefers an earlier checkpoint" in job.state.checkpoints.last.outcome
+    for worker in range(2):
+        job.die(worker, step=11)
+    assert "a resume prefers an earlier checkpoint" in of(EndJob, job.past)[-1].reason
