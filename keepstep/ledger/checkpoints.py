@@ -172,9 +172,8 @@ def abandon(directory: Path) -> None:
     """Mark all checkpoints as abandoned. The newest may be the only copy of much training, so it is never pruned."""
     entries = [entry for entry in list_checkpoints(directory) if not entry.abandoned]
     usable = [entry for entry in entries if not entry.problem]
-    if newest := min(
-        usable, key=lambda entry: entry.has_nan, default=None
-    ):  # the one that a resume would load
+    # This is the one that a resume would load.
+    if newest := min(usable, key=lambda entry: entry.has_nan, default=None):
         layout.disown(directory / newest.name)
     for entry in reversed(entries):  # after a crash, an older one must not be taken for the newest
         (directory / entry.name / layout.ABANDONED).touch()

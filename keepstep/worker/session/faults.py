@@ -42,7 +42,7 @@ BACKWARDS_BEFORE_FAULT = 2
 MISS_LIMIT_S = 30.0
 YIELD_LIMIT_S = 5.0
 GPU_ERROR_TEXT = "CUDA error: uncorrectable ECC error encountered (injected by Keepstep)"
-GPU_QUERY_DELAY_S = 1.5  # about when the NCCL monitor queries the GPU of a rank without progress
+GPU_QUERY_DELAY_S = 1.5  # about when `StallWatch` queries the GPU of a rank without progress
 
 
 def read_faults(text: str) -> list[Fault]:

@@ -244,6 +244,8 @@ class ExitHooks:
         here.
         """
         session = self._session
+        if (cause := self._hardware_cause(SystemExit())) is not None:  # the script has swallowed it
+            self._report_failure(cause, cause)
         if has_invalid_results(session, self._progress):
             session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
         in_setup = session.groups.place is ScriptPlace.SETUP and mode.chosen() != TRANSPARENT

@@ -265,7 +265,7 @@ def test_signal_leaves_no_processes_or_temporary_files(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mode", ["transparent", "model-aware"])
 def test_gpu_error_is_recovered_through_each_kind_of_handler(tmp_path, mode):
-    handlers = ["skip", "unrelated", "barrier", "update", "hang"] + ["leave"] * (mode == "transparent")
+    handlers = ["skip", "unrelated", "barrier", "update", "hang", "leave"]
     faults = [
         f"--gpu-error=rank={number % 2},step={5 * number}" + ",at=backward" * (number % 2 == 0)
         for number in range(1, len(handlers) + 1)
