@@ -31,6 +31,8 @@ _FIX = (
     "Start it before training, and let it wait in one Queue.get() or Event.wait() during optimizer.step(). "
     "Prefetch with a DataLoader's workers."
 )
+# These only read tensors, which runs the user's code if it defines an operator or a tensor subclass.
+_COPYING_THREADS = ("keepstep-mirror", "keepstep-transfer")
 
 _repeated: set[int] = set()
 
@@ -89,7 +91,11 @@ def _other_stacks() -> dict[int, list[FrameType]]:
     tops = sys._current_frames()
     for ident in left_out | _repeated:
         tops.pop(ident, None)
-    return {ident: frames for ident, top in reversed(tops.items()) if (frames := _user_frames(top))}
+    stacks = {ident: frames for ident, top in reversed(tops.items()) if (frames := _user_frames(top))}
+    for thread in threading.enumerate() if stacks else ():
+        if thread.ident is not None and thread.name.startswith(_COPYING_THREADS):
+            stacks.pop(thread.ident, None)
+    return stacks
 
 
 def _poll(condition: Callable[[], bool], timeout_s: float) -> bool:
