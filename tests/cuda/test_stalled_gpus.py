@@ -25,13 +25,13 @@ def victims_of(incidents):
 
 @both_modes
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
-def test_stuck_gpu_is_replaced(stub, mode, layout):
-    incidents = recover(stub, mode, layout, "stuck_kernel:1:8 stuck_with_full_queue:0:18")
+def test_only_a_stuck_gpu_is_replaced(stub, mode, layout):
+    incidents = recover(stub, mode, layout, "evaluate:0:6 stuck_kernel:1:8 stuck_with_full_queue:0:18")
     assert victims_of(incidents) == [[(1, "hardware")], [(0, "hardware")]]
 
 
-def test_long_evaluation_is_left_alone_and_a_long_kernel_is_learned(stub):
-    faults = "evaluate:0:6 slow_kernel:1:12:always slow_kernel:0:20"
+def test_long_kernel_is_mistaken_only_once(stub):
+    faults = "slow_kernel:1:12:always slow_kernel:0:20"
     assert victims_of(recover(stub, "transparent", "fsdp", faults)) == [[(1, "hardware")]]
 
 

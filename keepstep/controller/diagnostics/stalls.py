@@ -21,7 +21,7 @@ from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
 from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stacks, suspect_deadlock
-from keepstep.core.detection.desync import DesyncFinding, RankView, find_missing_rank, name_ranks
+from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.retries import CollectiveRetryPolicy
@@ -325,7 +325,8 @@ class StallDetector:
 
     async def _decide_timeouts(self, positions: _Positions) -> None:
         """Answer ranks whose group's timeout has passed: recover, wait for Keepstep, or let it expire."""
-        finding = await asyncio.to_thread(find_missing_rank, await self._ask_views())
+        views = await self._ask_views()
+        finding = await asyncio.to_thread(find_missing_rank, views)
         stacks, job = await self._ask_stacks(), self._snapshot()
         if any(stack.is_in_commit_point for stack in stacks.values()):
             return
@@ -336,7 +337,7 @@ class StallDetector:
             if any(answer.get("suspected", True) for answer in answers.values()):
                 return
         if finding.kind in ("outsider", "nobody"):  # no recovery makes mismatched collectives match
-            await self._offer_recovery(positions, finding)
+            await self._offer_recovery(positions, views)
         latest = await self._ask_positions()
         if latest is None or None in latest.markers.values() or not self._timeouts_apply():
             return
@@ -348,13 +349,14 @@ class StallDetector:
             )
             await self._ask("expire-timeouts", {"ranks": overdue})
 
-    async def _offer_recovery(self, positions: _Positions, finding: DesyncFinding) -> None:
+    async def _offer_recovery(self, positions: _Positions, views: Sequence[RankView]) -> None:
         """Let the state machine start a recovery for an overdue timeout. If it does, `_timeouts_apply` turns False."""
         latest = await self._ask_positions()
         if latest is None or not latest.overdue or latest.markers != positions.markers:
             return
         # With gloo the script gets an exception, which it may expect if a rank is late.
-        is_fatal = latest.timeout_is_fatal or finding.kind == "nobody"
+        stuck = await asyncio.to_thread(self._retries.find_stuck, views, math.inf)
+        is_fatal = latest.timeout_is_fatal or stuck is not None
         self._fail(replace(latest.waits, overdue_s=latest.overdue_s, timeout_is_fatal=is_fatal))
         await asyncio.sleep(CHECK_INTERVAL_S)
 

@@ -56,7 +56,7 @@ def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
     shard = state.shards.get(state.member_ranks[worker.number])
     # Before the vote, a worker exits only once an agent holds its tensors. After it, it may rely on a replica.
     if incident.target is None and shard is not None:
-        incident.stashed_shards.add(shard)
+        incident.stashed_by[shard] = worker.node
 
 
 def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) -> Incident:

@@ -213,7 +213,8 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
             observe_hardware(state, worker, event.summary, now_s)
         elif event.hardware and not state.finishing:
             if worker.active:
-                text = f"failed with a hardware error ({event.summary})"
+                first_line = event.summary.partition("\n")[0]  # PyTorch adds the same advice to each
+                text = f"failed with a hardware error ({first_line})"
                 count_slot_failure(state, worker, now_s, conclusive=True)
                 member_lost(state, worker, "hardware", text, now_s, None, event.summary)
                 state.kill(event.worker, event.summary)

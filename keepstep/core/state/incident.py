@@ -183,7 +183,7 @@ class Incident:
     unverified: str = ""
     assumed_constant: list[str] = field(default_factory=list)
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
-    stashed_shards: set[str] = field(default_factory=set)  # known to be with an agent; not in the ledger
+    stashed_by: dict[str, str] = field(default_factory=dict)  # shard -> a stashing node; not in the ledger
     rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
     would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
     published_then: int | None = None  # `published` when progress was first checked

@@ -199,7 +199,7 @@ class JobState:
     absent: set[str] = field(default_factory=set)  # nodes yet to rejoin a restarted controller
     absent_until_s: float | None = None
     ledger_lost: bool = False
-    awaited: set[int] = field(default_factory=set)  # stopped or blocked workers with a shard's last copy
+    awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
     spare_tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
     impaired: Mapping[str, float] = field(default_factory=dict)  # node behind a bad link -> packet loss

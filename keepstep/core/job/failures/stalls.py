@@ -31,7 +31,9 @@ def ranks_stalled(state: JobState, event: RanksStalled, now_s: float) -> None:
         return
     if state.ending or state.stopping or state.finishing or state.checkpoints.last:
         return
-    if state.incident is not None and state.incident.generations and not state.moves.pending:
+    # After the vote, a survivor's long call holds up nothing but the script itself.
+    awaits_votes = not (newest.fresh or state.moves.pending) and state.last_plan_generation != newest.number
+    if state.incident is not None and awaits_votes:
         _end_blocked_survivors(state, event, now_s)
     if state.gone() or state.failure_report is not None or state.config.hang_timeout_s == 0:
         return
@@ -108,8 +110,8 @@ def _end_blocked_survivors(state: JobState, event: RanksStalled, now_s: float) -
         text = f"has been blocked in native code for {blocked_s:.0f} s, and cannot join the recovery"
         if can_restore(state, {number}) or (has_checkpoint and blocked_s >= LAST_COPY_FACTOR * limit_s):
             kill_to_restart(state, state.members.workers[number], text, now_s)
-        elif number not in state.awaited:
-            state.awaited.add(number)
+        elif number not in state.stalls.awaited:
+            state.stalls.awaited.add(number)
             state.log(f"{state.name(number)} {text}. It holds the only copy of its state: waiting", "warning")
 
 
@@ -118,6 +120,9 @@ def _replace_stalled_gpus(state: JobState, event: RanksStalled, now_s: float) ->
     stalled = _members_past(state, event.in_kernel_s, _gpu_limit_s(state, event))
     # If most GPUs are in a long kernel, the script has asked for it.
     if not stalled or 2 * len(event.in_kernel_s) > state.config.world_size:
+        return False
+    # While some rank still works, the GPU may be waiting for it by means that Keepstep does not see.
+    if event.overdue_s is None and len(event.all_waits_s()) < state.config.world_size:
         return False
     if not can_restore(state, set(stalled)) or not can_replace(state, len(stalled), now_s):
         return False

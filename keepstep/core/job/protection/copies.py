@@ -81,7 +81,8 @@ def has_other_copy(state: JobState, number: int, lost: Collection[int]) -> bool:
     rank = state.rank_of(number)
     if rank is None or not has_state(state, number):
         return True
-    is_stashed = state.incident is not None and state.shards.get(rank) in state.incident.stashed_shards
+    stashed_by = {} if state.incident is None else state.incident.stashed_by
+    is_stashed = rank in state.shards and stashed_by.get(state.shards[rank]) in state.members.slots
     has_replica = any(worker.number not in lost for worker in live_holders(state, rank))
     return is_stashed or has_replica or bool(mirror_nodes(state, rank))
 

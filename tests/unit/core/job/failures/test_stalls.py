@@ -8,10 +8,14 @@ from keepstep.core.actions import EndJob
 from keepstep.core.events import RanksStalled
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from tests.unit.core.harness import of, report_failure, report_plan
-from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, with_shards
+from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, wait_for_ranks, with_shards
 
 
 def stall(job, **fields):
+    """Report a stall. By default, the other ranks wait for those that are in a kernel."""
+    if "in_kernel_s" in fields:
+        others = set(job.generation.ranks) - fields["in_kernel_s"].keys()
+        fields.setdefault("on_host_s", dict.fromkeys(others, 1.0))
     job.send(RanksStalled(generation=job.generation.number, **fields))
     job.advance_time(0.2)
 
@@ -29,6 +33,7 @@ def test_stalled_gpu_is_replaced_once_per_step():
     [
         ("aa", {}, {"in_kernel_s": {1: 29.0}}),
         ("aa", {}, {"in_kernel_s": {0: 1.0, 1: 99.0}}),
+        ("aa", {}, {"in_kernel_s": {1: 99.0}, "on_host_s": {}}),
         ("ab", {}, {"in_kernel_s": {1: 99.0}}),
         ("aa", {"hang_timeout_s": 0}, {"in_kernel_s": {1: 999.0}}),
         ("aa", {"stall_timeout_s": 100.0}, {"in_kernel_s": {1: 99.0}}),
@@ -76,8 +81,18 @@ def test_replica_counts_as_stashed_if_it_restarted_before_the_vote(has_voted):
     if has_voted:
         report_plan(job, 0, 5)
     job.die(0, status=EXIT_RESTART_IN_PLACE)
+    job.advance_time(0.1)
+    wait_for_ranks(job)
     stall(job, holding_gil_s={1: 30.0})
     assert killed(job) == ([] if has_voted else [1])
+
+
+def test_survivor_that_has_voted_may_hold_the_gil():
+    job = with_shards("aaa")
+    kill_rank(job, 2)
+    report_plan(job, 0, 5)
+    stall(job, holding_gil_s={0: 99.0})
+    assert not killed(job)
 
 
 def test_survivor_that_outlives_sigkill_gets_a_spare():
