@@ -120,4 +120,5 @@ nav:
       - design/transparent/verification.md
   - Benchmarks:
       - benchmarks/results.md
+      - benchmarks/gpu-faults.md
       - benchmarks/comparison.md

@@ -191,6 +191,7 @@ TABLES = {
             for layout, model in (("ddp", "DDP"), ("hsdp", "HSDP"))
         },
         "Extra host memory to transfer 2 GiB of state, the larger of NCCL and TCP": "{transfer_host_mb:.0f} MB",
+        "Transparent mode: from a stuck kernel to its incident; FSDP2, steps of 3 s, default flags": "{stuck_gpu_detect_s:.0f} s",
     },
 }
 

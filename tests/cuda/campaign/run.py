@@ -189,11 +189,12 @@ class GpuCampaign:
         _write(folder / "last-step", str(last_step))
         # fmt: off
         command = [
-            sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
+            sys.executable, "-u", "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
             "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", *self._command,
         ]
         # fmt: on
         environment = {**os.environ, **self._environment(folder), "GLOO_SOCKET_IFNAME": "lo"}
+        environment["TORCHELASTIC_RUN_ID"] = "baseline"  # with -u, tests/prefork forks torchrun too
         done = subprocess.run(
             command, env=environment, cwd=folder, capture_output=True, text=True, timeout=LIMIT_S + last_step
         )
