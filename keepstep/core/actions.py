@@ -13,6 +13,7 @@ from typing import Any, Literal
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import KeepPerRank
 from keepstep.core.message import message
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import Generation
 
 
@@ -173,6 +174,7 @@ class Announce:
         mirrors: Rank -> the node whose agent holds its mirror. Other ranks are not mirrored.
         mirrors_pending: Which ranks are mirrored will be decided once all have described their state.
         fresh_since: The last generation that started all ranks, for nodes that joined later or missed it.
+        workload: The ranks' largest measurements, by which a new worker scales its timeouts.
     """
 
     generation: Generation
@@ -184,6 +186,7 @@ class Announce:
     mirrors: Mapping[int, str] = field(default_factory=dict)
     mirrors_pending: bool = False
     fresh_since: int = 0
+    workload: Workload = field(default_factory=Workload)
 
     def backups_of(self, node: str) -> dict[str, str]:
         """Return the address of each backup node of `node`."""

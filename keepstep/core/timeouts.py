@@ -18,6 +18,14 @@ class Workload:
     state_bytes: int = 0
     startup_s: float = 0.0
 
+    def merged(self, other: Workload) -> Workload:
+        """Return the larger value of each measurement."""
+        return Workload(
+            step_s=max(self.step_s, other.step_s),
+            state_bytes=max(self.state_bytes, other.state_bytes),
+            startup_s=max(self.startup_s, other.startup_s),
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class TimeoutRule:

@@ -44,6 +44,7 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
         mirrors=_different(old.mirrors, new.mirrors),
         mirrors_gone=tuple(old.mirrors.keys() - new.mirrors.keys()),
         mirrors_pending=new.mirrors_pending,
+        workload=new.workload,
     )
 
 
@@ -77,6 +78,7 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         mirrors=_merged(old.mirrors, change.mirrors, change.mirrors_gone),
         mirrors_pending=change.mirrors_pending,
         fresh_since=old.fresh_since,
+        workload=change.workload,
     )
 
 

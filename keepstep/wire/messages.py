@@ -10,6 +10,7 @@ from dataclasses import field
 from typing import Any, Literal
 
 from keepstep.core.message import message
+from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
 
 PROTOCOL_VERSION = 16
@@ -331,6 +332,7 @@ class AnnounceChange:
     mirrors: Mapping[int, str] = field(default_factory=dict)
     mirrors_gone: tuple[int, ...] = ()
     mirrors_pending: bool = False
+    workload: Workload = field(default_factory=Workload)
 
 
 @message("Ask")

@@ -7,6 +7,7 @@ from dataclasses import field
 from typing import Literal
 
 from keepstep.core.message import ExitReason, ResentEvent, WorkerEvent, message
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import StatePart
 
 # ---- replicas and self-checks ---------------------------------------------------------------------
@@ -26,6 +27,7 @@ class StateDescribed(ResentEvent):
     place: str
     parts: tuple[StatePart, ...] = ()
     uses_gpu: bool = False
+    workload: Workload = field(default_factory=Workload)
 
 
 @message("FingerprintTaken")

@@ -8,6 +8,7 @@ those have changed, and changes are batched, because thousands of agents may rej
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 from keepstep.core.job.protection import placement
@@ -74,6 +75,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
     """Build the announcement of the newest generation and the current nodes."""
     assert state.newest is not None
     keepers, second_keepers = placement.backup_nodes(state)
+    measured = state.replicas.workload  # after the first two steps, which may include compilation
     return Announce(
         generation=state.newest,
         reason=reason,
@@ -84,6 +86,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
         mirrors=state.mirrors.assigned(),
         mirrors_pending=decision_pending(state),
         fresh_since=next((one.number for one in reversed(state.generations) if one.fresh), 0),
+        workload=replace(measured, step_s=state.moves.step_timer.step_s or measured.step_s),
     )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from keepstep.core.events import StateDescribed
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import StatePart
 
 MAX_STEPS = 1 << 53  # the largest integer that every JSON parser represents exactly
@@ -71,7 +72,16 @@ def validate_report(report: Any, *, world_size: int, newest: int | None) -> str 
         for worker, value in values.items():
             if not 0 <= value <= limit:
                 return f"{name} of worker {worker} cannot be {value}"
-    return _validate_state(report.parts) if isinstance(report, StateDescribed) else None
+    if isinstance(report, StateDescribed):
+        return _validate_state(report.parts) or _validate_workload(report.workload)
+    return None
+
+
+def _validate_workload(workload: Workload) -> str | None:
+    for name, value in dataclasses.asdict(workload).items():
+        if not 0 <= value <= (MAX_SECONDS if name.endswith("_s") else MAX_RANK_BYTES):
+            return f"{name} cannot be {value}"
+    return None
 
 
 def _validate_state(parts: Iterable[StatePart]) -> str | None:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
+from keepstep.core.timeouts import Workload
 from keepstep.core.types import StatePart
 
 PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
@@ -48,6 +49,7 @@ class ReplicaTable:
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
         self.step = 0
+        self.workload = Workload()  # the largest measurements of any rank
         self._served: dict[tuple[Any, ...], Holding] = {}
         self._of_rank: dict[int, Holding] = {}
         self._digests: dict[int, Mapping[str, str]] = {}
@@ -75,6 +77,7 @@ class ReplicaTable:
             return False
         before = self.complete
         self.step = max(self.step, event.step)
+        self.workload = self.workload.merged(event.workload)
         self._put(event.rank, event.shard, event.place, event.parts)
         if self.complete and not before:
             self._compare()
@@ -135,13 +138,19 @@ class ReplicaTable:
                     parts.append({**_part_body(part), "check": word, "differing": list(outliers)})
                 row = {"shard": holding.shard, "place": holding.place, "ranks": sorted(holding.ranks)}
                 holdings.append({**row, "parts": parts})
-        return {"step": self.step, "world_size": self.world_size, "holdings": holdings}
+        return {
+            "step": self.step,
+            "world_size": self.world_size,
+            "holdings": holdings,
+            "workload": asdict(self.workload),
+        }
 
     @classmethod
     def load(cls, body: Mapping[str, Any]) -> ReplicaTable:
         """Invert `body`. Raises KeyError, TypeError or ValueError for malformed input."""
         replica_table = cls(int(body["world_size"]))
         replica_table.step = int(body["step"])
+        replica_table.workload = Workload(**body.get("workload", {}))  # older ledgers have none
         for row in body["holdings"]:
             parts = []
             for one in row["parts"]:

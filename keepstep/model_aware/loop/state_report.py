@@ -53,6 +53,7 @@ def describe_state(session: ModelAwareSession, recorder: StateRecorder) -> None:
             place=protected.describe(),
             parts=manifest.parts(),
             uses_gpu=torch.cuda.is_initialized(),
+            workload=session.segment.workload,
         )
     )
     end_dry_run(session)

@@ -160,6 +160,7 @@ class StateReports:
                 place=place,
                 parts=tuple(parts),
                 uses_gpu=torch.cuda.is_initialized(),
+                workload=session.segment.workload,
             )
         )
         end_dry_run(session)

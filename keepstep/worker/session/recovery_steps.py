@@ -89,10 +89,10 @@ def rendezvous(session: Session, generation: Generation) -> None:
     assert fabric is not None
     own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.segment_path}
     members = generation.members
-    timeouts.publish(session, store)
     store.set(f"member/{members.index(session.worker)}", json.dumps(own))
+    arrived = store.gather("member/", len(members), timeouts.timeout_s(session, "members"))
     segments = {}
-    for member, data in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
+    for member, data in zip(members, arrived, strict=True):
         other = json.loads(data)
         if member != session.worker:
             fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])

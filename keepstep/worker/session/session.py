@@ -336,6 +336,8 @@ class Session:
     def _on_message(self, message: Any) -> None:
         match message:
             case Announce(generation=generation, ahead=ahead):
+                if message.workload.state_bytes and not self.segment.workload.state_bytes:
+                    self.segment.workload = message.workload  # this worker has measured nothing yet
                 self.directory.note(message)
                 self.backup.set_routes(self.directory.backups)
                 self._on_plan(generation) if ahead else self._on_announce(generation)

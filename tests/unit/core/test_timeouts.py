@@ -12,10 +12,13 @@ import pytest
 from keepstep.agent.draining import NodeDrainer
 from keepstep.config.settings import resolve
 from keepstep.core.actions import Announce
-from keepstep.core.events import Progressed
+from keepstep.core.events import Progressed, StateDescribed
+from keepstep.core.job.validation import validate_report
+from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
 from keepstep.errors import UsageError
+from keepstep.wire.deltas import apply_change, change_between
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.session import timeouts
 from tests.unit.core.harness import of, training
@@ -42,20 +45,25 @@ def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
     assert timeouts.timeout_s(session, name) == 7.0
 
 
-def test_replacement_extends_its_wait_by_the_survivors_measurements(session: Any) -> None:
-    keys: dict[str, str] = {}
-    waits_s = []
+def described(rank: int, workload: Workload) -> StateDescribed:
+    return StateDescribed(worker=rank, rank=rank, step=2, shard="x", place="", workload=workload)
 
-    def gather(prefix: str, count: int, limit_s: float) -> None:
-        waits_s.append(limit_s)
-        timeouts.publish(SimpleNamespace(segment=SimpleNamespace(workload=LARGE)), store)
-        raise TimeoutError
 
-    store = SimpleNamespace(gather=gather, set=keys.__setitem__, get=keys.get, check=lambda _: bool(keys))
-    with pytest.raises(TimeoutError):
-        timeouts.gather_members(session, store, 3)
-    assert waits_s == [600, pytest.approx(1780, abs=60)]
-    assert session.segment.workload == LARGE
+def test_replacement_is_told_the_largest_measurements() -> None:
+    job = training(spares=1)
+    for rank, workload in enumerate([Workload(startup_s=1.0), LARGE, Workload(state_bytes=1)]):
+        job.send(described(rank, workload))
+    job.die(1)
+    job.advance_time(1.0)
+    first, *_, last = of(Announce, job.past)
+    assert apply_change(first, change_between(first, last)).workload == LARGE
+    [stored] = (note for note in job.persisted("note") if note["about"] == "state")
+    assert ReplicaTable.load(stored).workload == LARGE
+
+
+@pytest.mark.parametrize("workload", [Workload(startup_s=1e30), Workload(state_bytes=-1)])
+def test_impossible_measurements_are_rejected(workload: Workload) -> None:
+    assert "cannot be" in validate_report(described(0, workload), world_size=1, newest=0)
 
 
 def test_drain_grace_scales(session: Any) -> None:
