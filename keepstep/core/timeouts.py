@@ -17,6 +17,7 @@ class Workload:
     step_s: float = 0.0
     state_bytes: int = 0
     startup_s: float = 0.0
+    nccl_setup_s: float = 0.0  # of its slowest communicator
 
     def merged(self, other: Workload) -> Workload:
         """Return the larger value of each measurement."""
@@ -24,23 +25,26 @@ class Workload:
             step_s=max(self.step_s, other.step_s),
             state_bytes=max(self.state_bytes, other.state_bytes),
             startup_s=max(self.startup_s, other.startup_s),
+            nccl_setup_s=max(self.nccl_setup_s, other.nccl_setup_s),
         )
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutRule:
-    """A timeout that allows for a number of steps, state copies and worker start-ups."""
+    """A timeout that allows for a number of steps, state copies, worker start-ups and NCCL setups."""
 
     minimum_s: float
     steps: float = 0.0
     copies: float = 0.0
     startups: float = 0.0
+    nccl_setups: float = 0.0
 
     def timeout_s(self, workload: Workload) -> float:
         scaled_s = (
             self.steps * workload.step_s
             + self.copies * workload.state_bytes / SLOW_COPY_BYTES_PER_S
             + self.startups * workload.startup_s
+            + self.nccl_setups * workload.nccl_setup_s
         )
         return max(self.minimum_s, min(scaled_s, MAX_TIMEOUT_S))
 
@@ -50,7 +54,7 @@ RULES = {
     "members": TimeoutRule(600.0, steps=10, copies=1, startups=3),
     "abort": TimeoutRule(60.0, steps=4),
     "connect": TimeoutRule(15.0),
-    "communicator": TimeoutRule(120.0),
+    "communicator": TimeoutRule(120.0, nccl_setups=4),
     "collective": TimeoutRule(15.0),
     "stall": TimeoutRule(30.0, steps=8),
     "vote": TimeoutRule(120.0, steps=10),

@@ -15,7 +15,7 @@ import keepstep
 from keepstep.model_aware import torch_compat
 from keepstep.worker.groups import nccl_check
 from keepstep.worker.groups.backend_names import NCCL_NAMES, NcclRequest
-from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT, NcclGroup
+from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric
 from tests.cuda.stub import control
 from tests.support.waiting import wait_until
@@ -104,7 +104,7 @@ def connect():
     torch.cuda.set_device(rank)
     store = dist.FileStore(os.environ["TEST_STORE"])
     fabric = NcclFabric("127.0.0.1", torch.device("cuda", rank))
-    return fabric, fabric.connect(store, rank, 2, 60)
+    return fabric, fabric.connect(store, rank, 2, 60, NcclRequest(timeout_s=SETUP_S))
 
 
 def all_reduce(group):
@@ -209,4 +209,4 @@ def operation_may_outlast_the_setup_timeout():
     ],
 )
 def test_rewritten_backend(stub, case):
-    stub.spawn(case, ranks=2, **ENVIRONMENT, **{SETUP_TIMEOUT: str(SETUP_S)})
+    stub.spawn(case, ranks=2, **ENVIRONMENT)

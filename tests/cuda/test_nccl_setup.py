@@ -5,13 +5,18 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
+import keepstep
+from keepstep.worker.groups.backend_names import NcclRequest
+from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.session.session import Session
+from tests.torch_versions.jobs import MODES
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -33,9 +38,40 @@ def loses_a_rank_of_a_sharded_model():
         optimizer.step()
         optimizer.zero_grad()
     assert own_session().segment.workload.startup_s > 0
+    assert own_session().fabric.setup_timeout_s(1800) == 120
 
 
 def test_measurements_outlive_the_restart_of_all_survivors(stub):
     job = stub.run(loses_a_rank_of_a_sharded_model, spares=1)
     assert job.status == 0, job.output
     assert job.ledger("incident_closed")[0]["restarted_in_place"] == [0]
+
+
+def initialize():
+    """Return the run in model-aware mode."""
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    return (
+        dist.init_process_group("nccl") if os.environ["TEST_MODE"] == "transparent" else keepstep.init("nccl")
+    )
+
+
+def connects_a_group_with_a_long_timeout():
+    initialize()
+    original = getattr(dist, "ProcessGroupNCCL2", None)
+    timeouts = []
+
+    def create(store, rank, size, options, device):
+        timeouts.append(options._timeout)
+        return original(store, rank, size, options, device)
+
+    dist.ProcessGroupNCCL2 = create
+    dist.all_reduce(torch.ones(1, device="cuda"), group=dist.new_group(timeout=timedelta(hours=1)))
+    assert timeouts == [timedelta(hours=1)] * NcclRequest().selects_nccl2
+    assert os.environ[SETUP_TIMEOUT] == "600"
+    assert own_session().segment.workload.nccl_setup_s > 0
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_first_setup_is_not_held_to_the_timeout_of_recoveries(lane, mode):
+    job = lane.run(connects_a_group_with_a_long_timeout, env={"TEST_MODE": mode})
+    assert job.status == 0, job.output

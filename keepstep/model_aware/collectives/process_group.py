@@ -350,7 +350,9 @@ def register(
             options.group_rank,
             options.group_size,
         )
-        group.nccl_request = NcclRequest.of(_named_nccl.get() or default_nccl_name, backend_options)
+        group.nccl_request = NcclRequest.of(
+            _named_nccl.get() or default_nccl_name, backend_options, options.timeout
+        )
         registry.add(group)
         return group
 

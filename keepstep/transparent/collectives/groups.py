@@ -227,7 +227,9 @@ def replace_backends(
     nccl_name: str | None = None
 
     def create_group(options: Any, pg_options: Any = None) -> LoggedGroup:
-        return create(options, None if nccl_name is None else NcclRequest.of(nccl_name, pg_options))
+        return create(
+            options, None if nccl_name is None else NcclRequest.of(nccl_name, pg_options, options.timeout)
+        )
 
     @functools.wraps(original)
     def new_process_group(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -20,6 +21,7 @@ if _HAS_NCCL2:
 if _HAS_LEGACY and RELEASE >= (2, 14):
     NCCL_NAMES |= {"nccl-legacy"}
 SUPPORTED_BACKENDS = NCCL_NAMES | {"gloo"}
+DEFAULT_GROUP_TIMEOUT_S = 600.0  # PyTorch's, for NCCL
 
 
 def names_in(backend: object) -> set[str]:
@@ -46,16 +48,18 @@ class NcclRequest(NamedTuple):
         name: One of NCCL_NAMES.
         is_lazy: The script wants the communicator to be created at its first use.
         options: The script's `pg_options`.
+        timeout_s: The timeout with which the script has created the group.
     """
 
     name: str = "nccl"
     is_lazy: bool = False
     options: Any = None
+    timeout_s: float = DEFAULT_GROUP_TIMEOUT_S
 
     @classmethod
-    def of(cls, name: str, pg_options: Any) -> NcclRequest:
+    def of(cls, name: str, pg_options: Any, timeout: timedelta) -> NcclRequest:
         """Return the request that these arguments of a new group make."""
-        return cls(name, getattr(pg_options, "lazy_init", False), pg_options)
+        return cls(name, getattr(pg_options, "lazy_init", False), pg_options, timeout.total_seconds())
 
     @property
     def selects_nccl2(self) -> bool:

@@ -207,6 +207,7 @@ class NcclGroup:
         needed = {one for call in calls for one in self._connections(call, grouped)}
         if new := [one for one in needed if one[0] not in self._connected]:
             self._rendezvous(new)
+        started_s = time.monotonic()
         with self._launching:
             self.connecting = bool(new)
             try:
@@ -219,6 +220,8 @@ class NcclGroup:
             call.work.native, call.work.reached = native, reached
             call.work.is_message = call.name in _MESSAGES
             self._fabric.note_launch(call.work)
+        if new:
+            self._fabric.on_setup(time.monotonic() - started_s)
         if any(key == "communicator" for key, _ in new):
             with contextlib.suppress(AttributeError, RuntimeError), torch.cuda.device(self._fabric.device):
                 self._communicator = self.backend._comm_ptr()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import torch
@@ -19,6 +19,8 @@ class Communicators(Protocol):
     may_hold_unsent_data: bool
     retries_steps: bool
     aborting: threading.Event
+    setup_timeout_s: Callable[[float], float]
+    on_setup: Callable[[float], None]
 
     def note_launch(self, work: DeviceWork) -> None: ...
 

@@ -34,7 +34,7 @@ ENVIRONMENT = {
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
     # After an error the watchdog sleeps four times this long, and the group's destructor joins it.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
-    # Connecting inside a later collective would apply the setup timeout to a rank that is merely late.
+    # Connecting inside a later collective would block its launch on the peers, where no abort can reach it.
     "NCCL_RUNTIME_CONNECT": "0",
     "NCCL_NVLS_ENABLE": "0",
 }
@@ -70,6 +70,8 @@ class NcclFabric(GlooFabric):
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
         self.on_device_error: Callable[[Exception], None] = lambda error: None
+        self.setup_timeout_s: Callable[[float], float] = lambda group_timeout_s: group_timeout_s
+        self.on_setup: Callable[[float], None] = lambda setup_s: None  # a communicator has connected
         self._aborted_flag: torch.Tensor | None = None
         self._launched: weakref.WeakKeyDictionary[DeviceWork, None] = weakref.WeakKeyDictionary()  # in order
 

@@ -16,7 +16,6 @@ hooks only announce what `get_error()` returns, and the monitor polls that four 
 from __future__ import annotations
 
 import ctypes
-import os
 from datetime import timedelta
 from typing import Any
 
@@ -24,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, SETUP_TIMEOUT, NcclCall, NcclGroup
+from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
 from keepstep.worker.groups.gloo import BACKEND
 from keepstep.worker.process.error_origin import describe_setup_failure
@@ -135,7 +134,7 @@ class Nccl2Group(NcclGroup):
         store = dist.PrefixStore(name, self._store)
         try:
             options = self._backend_options()
-            options._timeout = timedelta(seconds=float(os.environ[SETUP_TIMEOUT]))
+            options._timeout = timedelta(seconds=self._fabric.setup_timeout_s(self._request.timeout_s))
             backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)  # type: ignore[attr-defined]
             backend.set_timeout(self._timeout)
         except Exception as error:  # also those of the store

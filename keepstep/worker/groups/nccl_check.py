@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.core.state.launch import SELF_TEST_FAILED
+from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import ENVIRONMENT, NcclFabric
 from keepstep.worker.process.devices import default_gpu_index
@@ -18,7 +19,7 @@ TIMEOUT_S = 60
 
 def _use_generation(device: torch.device) -> None:
     fabric = NcclFabric("127.0.0.1", device)
-    group = fabric.connect(dist.HashStore(), 0, 1, TIMEOUT_S)
+    group = fabric.connect(dist.HashStore(), 0, 1, TIMEOUT_S, NcclRequest(timeout_s=TIMEOUT_S))
     group.create_communicator()
     source = torch.ones(1, device=device)
     gathered = torch.zeros(1, device=device)

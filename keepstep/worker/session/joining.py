@@ -15,6 +15,7 @@ from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
 from keepstep.wire.messages import DumpStacks
 from keepstep.worker.groups import nccl
+from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
@@ -28,7 +29,6 @@ from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.spare_check import SpareCheck
 from keepstep.worker.session.stall_watch import StallWatch
-from keepstep.worker.session.timeouts import timeout_s
 
 
 def start_session(
@@ -51,7 +51,12 @@ def start_session(
 
 def configure_nccl(session: Session) -> None:
     """Export the NCCL settings that recovery requires."""
-    setup_s = math.ceil(timeout_s(session, "communicator"))
+    inherited = os.environ.get(SETUP_TIMEOUT)
+    session.fixed_nccl_setup_s = (
+        float(inherited) if inherited else session.link.welcome.timeouts.get("communicator")
+    )
+    # The earlier backend reads the variable once per process, so one value must serve all groups and generations.
+    setup_s = math.ceil(session.fixed_nccl_setup_s or DEFAULT_GROUP_TIMEOUT_S)
     for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, SETUP_TIMEOUT: str(setup_s)}):
         session.log(notice)
 

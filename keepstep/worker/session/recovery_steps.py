@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import time
 from collections.abc import Callable, Sequence
@@ -62,6 +63,9 @@ def open_fabric(session: Session, generation: Generation) -> None:
             store.abort()
     store.connect(session.directory.dial_store(generation))
     fabric = make_fabric(session)
+    if isinstance(fabric, NcclFabric):
+        fabric.setup_timeout_s = functools.partial(timeouts.nccl_setup_timeout_s, session, generation.fresh)
+        fabric.on_setup = functools.partial(timeouts.measure_nccl_setup, session)
     with session.lock:
         if session.local_barrier is not None:
             session.local_barrier.close()

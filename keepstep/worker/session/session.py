@@ -103,6 +103,7 @@ class Session:
         self.warming_up = False
         self.retries_exceptions = True  # False in code that a replacement would not or could not repeat
         self.device_type = "cpu"
+        self.fixed_nccl_setup_s: float | None = None  # the user's timeout for a communicator's setup
         # In transparent mode, the script's GPU. It has no index until the script has shown which one that is.
         self.gpu: torch.device | None = None
         self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
@@ -337,7 +338,8 @@ class Session:
         match message:
             case Announce(generation=generation, ahead=ahead):
                 if message.workload.state_bytes and not self.segment.workload.state_bytes:
-                    self.segment.workload = message.workload  # this worker has measured nothing yet
+                    # This worker has yet to make its two updates.
+                    self.segment.workload = self.segment.workload.merged(message.workload)
                 self.directory.note(message)
                 self.backup.set_routes(self.directory.backups)
                 self._on_plan(generation) if ahead else self._on_announce(generation)

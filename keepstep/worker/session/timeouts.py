@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from keepstep.core.timeouts import RULES
+from keepstep.core.timeouts import RULES, Workload
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -19,6 +19,17 @@ _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 def timeout_s(session: Session, name: str) -> float:
     """Return the current value of a timeout in `RULES`."""
     return session.link.welcome.timeouts.get(name) or RULES[name].timeout_s(session.segment.workload)
+
+
+def nccl_setup_timeout_s(session: Session, is_fresh: bool, group_timeout_s: float) -> float:
+    """Return the time that a communicator's setup may take. In a fresh generation, none has been measured."""
+    unmeasured_s = group_timeout_s if is_fresh else 0.0
+    return session.fixed_nccl_setup_s or max(timeout_s(session, "communicator"), unmeasured_s)
+
+
+def measure_nccl_setup(session: Session, setup_s: float) -> None:
+    """Record the time that a communicator took to connect."""
+    session.segment.workload = session.segment.workload.merged(Workload(nccl_setup_s=setup_s))
 
 
 def measure(session: Session, state_bytes: int, *, started_now: bool) -> None:

@@ -25,7 +25,7 @@ from tests.unit.core.harness import of, training
 from tests.unit.core.job.scheduling.test_migration import prepare, ready
 
 GB = 10**9
-LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0)
+LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0, nccl_setup_s=50.0)
 
 
 @pytest.fixture
@@ -43,6 +43,17 @@ def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
     assert timeouts.timeout_s(session, name) > RULES[name].minimum_s
     session.link.welcome.timeouts[name] = 7.0
     assert timeouts.timeout_s(session, name) == 7.0
+
+
+def test_nccl_setup_gets_the_groups_timeout_until_it_is_measured(session: Any) -> None:
+    session.fixed_nccl_setup_s = None
+    assert timeouts.nccl_setup_timeout_s(session, True, 1800) == 1800
+    assert timeouts.nccl_setup_timeout_s(session, True, 10) == 120
+    for setup_s in (100, 1):
+        timeouts.measure_nccl_setup(session, setup_s)
+    assert timeouts.nccl_setup_timeout_s(session, False, 1800) == 400
+    session.fixed_nccl_setup_s = 7
+    assert timeouts.nccl_setup_timeout_s(session, True, 1800) == 7
 
 
 def described(rank: int, workload: Workload) -> StateDescribed:
