@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import signal
@@ -13,12 +14,15 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 import keepstep
+from keepstep.errors import UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
+from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, SETUP_TIMEOUT
 from keepstep.worker.session.session import Session
 from tests.torch_versions.jobs import MODES
 
 pytestmark = pytest.mark.timeout(300)
+
+NCCL_SUCCESS, NCCL_SUM, NCCL_FLOAT = 0, 0, 7
 
 
 def own_session() -> Session:
@@ -75,3 +79,45 @@ def connects_a_group_with_a_long_timeout():
 def test_first_setup_is_not_held_to_the_timeout_of_recoveries(lane, mode):
     job = lane.run(connects_a_group_with_a_long_timeout, env={"TEST_MODE": mode})
     assert job.status == 0, job.output
+
+
+def communicator_of(group):
+    return group._get_backend(torch.device("cuda"))._comm_ptr()
+
+
+def calls_nccl_like_transformer_engine():
+    run = initialize()
+    communicator = communicator_of(dist.group.WORLD)
+    assert communicator_of(dist.group.WORLD) == communicator
+    impatient = dist.new_group(timeout=timedelta(seconds=1))
+    if dist.get_rank() == 0:
+        with pytest.raises(UsageError, match="all ranks of the group must call it"):
+            communicator_of(impatient)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1).cuda())
+    optimizer = torch.optim.SGD(model.parameters())
+
+    def update():
+        total = torch.ones(1, device="cuda")
+        data = ctypes.c_void_p(total.data_ptr())
+        stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
+        status = LOADED_LIBRARIES.ncclAllReduce(
+            data, data, ctypes.c_size_t(1), NCCL_FLOAT, NCCL_SUM, ctypes.c_void_p(communicator), stream
+        )
+        assert status == NCCL_SUCCESS and total.item() == 2
+        model(total).backward()
+        optimizer.step()
+
+    if run is None:
+        for _ in range(5):
+            update()
+        return
+    run.protect(model=model, optimizer=optimizer)
+    for step in run.steps(until=5):
+        with step:
+            update()
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_job_that_takes_a_communicator_trains_unprotected(lane, mode):
+    job = lane.run(calls_nccl_like_transformer_engine, env={"TEST_MODE": mode}, spares=1)
+    assert job.status == 0 and "takes an NCCL communicator with _comm_ptr()" in job.output, job.output

@@ -98,7 +98,6 @@ class ElasticGroup(ForwardingGroup):
         # Over the inner group, if ranks span several nodes.
         self.network_barrier: NetworkBarrier | None = None
         self.flight_recorder: GroupRecorder | None = None
-        self.nccl_request = NcclRequest()
         self.waiting = False  # the main thread is blocked on one of its operations
 
     @property

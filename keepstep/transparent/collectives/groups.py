@@ -69,6 +69,7 @@ class LoggedGroup(ForwardingGroup):
         """`options` is PyTorch's `_DistributedBackendOptions`."""
         super().__init__(options.group_id, options.group_rank, len(spec.ranks), options.store)
         self.spec = spec
+        self.nccl_request = spec.nccl
         self.issue = issue
         self._table = table
 

@@ -49,12 +49,14 @@ class NcclRequest(NamedTuple):
         is_lazy: The script wants the communicator to be created at its first use.
         options: The script's `pg_options`.
         timeout_s: The timeout with which the script has created the group.
+        is_blocking: Another library will use the communicator, and expects NCCL's calls to block.
     """
 
     name: str = "nccl"
     is_lazy: bool = False
     options: Any = None
     timeout_s: float = DEFAULT_GROUP_TIMEOUT_S
+    is_blocking: bool = False
 
     @classmethod
     def of(cls, name: str, pg_options: Any, timeout: timedelta) -> NcclRequest:

@@ -95,7 +95,7 @@ class NcclGroup:
                 if hasattr(requested, name):
                     setattr(options, name, getattr(requested, name))
         options._timeout = self._timeout
-        options.config.blocking = 0  # blocking setup has no timeout
+        options.config.blocking = int(self._request.is_blocking)  # blocking setup has no timeout
         return options
 
     @property
@@ -140,6 +140,16 @@ class NcclGroup:
             for name in _MESSAGES
         ]
         self._connect_and_enqueue(self._setup_calls, grouped=True)
+
+    def communicator_handle(self) -> int:
+        """Create the communicator of all ranks, and return NCCL's handle once it is idle."""
+        self.create_communicator()
+        self._setup_calls[-1].work.wait()
+        if not self._communicator:
+            raise UsageError(
+                f"_comm_ptr(): PyTorch {torch.__version__} does not give out NCCL's communicator"
+            )
+        return self._communicator
 
     def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
         tensor = first_tensor(arguments)

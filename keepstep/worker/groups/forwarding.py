@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.worker.groups import c10d_compat, fake_collectives
+from keepstep.worker.groups.backend_names import NcclRequest
 
 IN_LOADER_WORKER = (
     "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
@@ -44,12 +45,17 @@ def _subclasses_may_have_a_store() -> bool:
 class ForwardingGroup(dist.ProcessGroup):
     """A process group that passes every collective to `collective`."""
 
+    # Creates what `_comm_ptr()` returns. A worker that uses NCCL sets it.
+    lend_communicator: ClassVar[Callable[[ForwardingGroup, NcclRequest], int] | None] = None
+
     def __init__(self, name: str, group_rank: int, size: int, store: dist.Store | None = None) -> None:
         """C++ code, such as the rendezvous of symmetric memory, may use the `store`."""
         stores = [store] if store is not None and _subclasses_may_have_a_store() else []
         super().__init__(*stores, group_rank, size)  # type: ignore[call-arg, arg-type]
         self._own_rank = group_rank
         self._own_name = name
+        self.nccl_request: NcclRequest | None = None
+        self._lent_communicator = 0
         self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -83,7 +89,16 @@ class ForwardingGroup(dist.ProcessGroup):
         return self.collective("barrier", arguments, options)
 
     def _get_backend(self, device: torch.device) -> Any:
-        return c10d_compat.BackendView(device)
+        view: Any = c10d_compat.BackendView(device)
+        lend = ForwardingGroup.lend_communicator
+        if device.type == "cuda" and lend is not None and (request := self.nccl_request) is not None:
+
+            def communicator() -> int:
+                self._lent_communicator = self._lent_communicator or lend(self, request)
+                return self._lent_communicator
+
+            view._comm_ptr = communicator
+        return view
 
     def get_backend(self, device: torch.device) -> Any:
         return self._get_backend(device)

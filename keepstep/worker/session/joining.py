@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from typing import Literal
@@ -17,11 +18,13 @@ from keepstep.wire.messages import DumpStacks
 from keepstep.worker.groups import nccl
 from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
+from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
 from keepstep.worker.session.faults import read_check_faults
 from keepstep.worker.session.group_setup import group_setup
+from keepstep.worker.session.lent_communicators import lend_communicator
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import enter_init
 from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
@@ -50,7 +53,8 @@ def start_session(
 
 
 def configure_nccl(session: Session) -> None:
-    """Export the NCCL settings that recovery requires."""
+    """Export the NCCL settings that recovery requires, and let groups give out communicators."""
+    ForwardingGroup.lend_communicator = functools.partial(lend_communicator, session)
     inherited = os.environ.get(SETUP_TIMEOUT)
     session.fixed_nccl_setup_s = (
         float(inherited) if inherited else session.link.welcome.timeouts.get("communicator")
