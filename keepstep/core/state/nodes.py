@@ -64,6 +64,7 @@ class NodeState:
     isolated: bool = False  # declared lost while connected, because no other node could reach it
     probe_round: ProbeRound | None = None
     reachable: bool = False  # a probe reached its machine
+    frozen: bool = False  # silent for `agent_wait_s`, although its agent's port still accepts probes
 
     @property
     def suspect(self) -> bool:

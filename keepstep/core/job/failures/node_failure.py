@@ -10,6 +10,7 @@ Two independent signs are required. Any of these pairs is enough:
 A node is not declared lost while steps are being published, because every step needs all ranks. Failure
 reports do not count against a node that holds the last copy of a shard: they may only mean that its agent, which
 can host the store, is restarting. A silent node gets a few seconds to return, unless it can be replaced at once.
+A frozen node that holds the last copy of a shard is given up only if the job has a checkpoint.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from keepstep.core.events import (
 from keepstep.core.job.failures.agents import node_lost, slots_available
 from keepstep.core.job.observe_mode import observe_node
 from keepstep.core.job.protection.copies import holds_last_copy, survives_without_nodes
+from keepstep.core.job.protection.restart_budget import may_restart_all
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import (
     UNDATED,
@@ -49,6 +51,7 @@ SAME_OUTAGE_S = 2.0  # nodes that fall silent within this time probably share th
 FEW_SUSPECTS = 32
 CHECK_INTERVAL_S = 0.1
 SILENT = "silent"
+REACHED = "reached"
 # Ranks that passed the commit barrier before the node went silent can still publish one step.
 PROGRESS_EVIDENCE_STEPS = 2
 
@@ -61,6 +64,7 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
     if not node.suspect:
         node.since_s, node.published_then = now_s, state.published
         node.published_seen, node.loss_logged = state.published, False
+        node.frozen = False
     state.link(node, AgentConnectionState.DISCONNECTED)
     node.reachable = False
     if state.has_workers(node.name):
@@ -87,7 +91,7 @@ def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> N
     if node.link is AgentConnectionState.CONNECTED:
         node.since_s, node.published_then = now_s - event.silent_s, state.published
         node.published_seen, node.loss_logged = state.published, False
-        node.reachable = False
+        node.reachable = node.frozen = False
         if node.asked_s < node.since_s:
             node.probe_round = None  # it belongs to an earlier outage
         state.link(node, AgentConnectionState.SILENT)
@@ -221,7 +225,8 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
                 f"its agent is disconnected and the recovery has waited {config.node_stalled_s:g} s for "
                 "its ranks"
             )
-        if now_s >= _wait_until_s(state, node):
+        # The controller itself closes a frozen agent's connection after a while, which is no new evidence.
+        if now_s >= _wait_until_s(state, node) and not (node.frozen and _holds_all_progress(state, node)):
             return f"its agent did not reconnect within {config.agent_wait_s:g} s"
     probe_round = node.probe_round
     if probe_round is None or not (probe_round.complete or now_s >= probe_round.until_s):
@@ -230,8 +235,16 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
     outcomes = set(probe_round.answers.values())
     node.reachable = bool(outcomes - {SILENT})
     # The kernel accepts probes even if no process can run, for example on a hung disk or while swapping.
-    if outcomes and now_s >= _wait_until_s(state, node) and is_dispensable(state, node):
-        return f"its agent sent no heartbeat and no step completed for {config.agent_wait_s:g} s"
+    if outcomes and now_s >= _wait_until_s(state, node):
+        if is_dispensable(state, node) or _can_roll_back_without(state, node, now_s):
+            return f"its agent sent no heartbeat and no step completed for {config.agent_wait_s:g} s"
+        if REACHED in outcomes and not node.frozen and _holds_all_progress(state, node):
+            state.log(
+                f"node {node.name} is frozen, but holds the last copy of a shard, and there is no checkpoint: "
+                "waiting for it. To give up that state, kill its agent or power it off",
+                "warning",
+            )
+        node.frozen = REACHED in outcomes
     if node.reachable or not outcomes:
         return None
     # This evidence expires, because steps that were reported late may predate the outage.
@@ -244,6 +257,16 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
         return None
     probers = ", ".join(sorted(probe_round.answers))
     return f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {probers} cannot reach it either"
+
+
+def _can_roll_back_without(state: JobState, node: NodeState, now_s: float) -> bool:
+    """Return whether other nodes could run this node's ranks from a checkpoint."""
+    return state.checkpoints.saved_step > 0 and _replaceable(state, node) and may_restart_all(state, now_s)
+
+
+def _holds_all_progress(state: JobState, node: NodeState) -> bool:
+    """Return whether the job would lose all its steps with this node."""
+    return not (state.config.observe or state.checkpoints.saved_step) and holds_last_copy(state, node.name)
 
 
 def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:

@@ -227,6 +227,36 @@ def test_frozen_node_is_lost_if_training_stalls_and_its_state_is_replicated(
     assert job.generation.number == lost
 
 
+def freeze_the_last_copy(*, saved: bool, **config: object) -> Job:
+    """Return HSDP 2x2, 32 s after node b has frozen and the node of its replica was lost."""
+    job = cluster(dict.fromkeys("abcdef", 1), world_size=4, shards="xyxy", **config)
+    if saved:
+        job.machine.state.checkpoints.totals.newest = {"name": "saved", "step": 3}
+    job.send(AgentLost(node="d", reason="powered off"))
+    for second in range(1, 33):
+        job.send(HeartbeatMissed(node="b", silent_s=float(second)))
+        answer(job, "reached")
+        job.advance_time(1.0)
+    return job
+
+
+@pytest.mark.parametrize(("max_restarts", "lost"), [(3, True), (0, False)])
+def test_frozen_last_copy_is_given_up_if_the_job_can_roll_back(max_restarts: int, lost: bool) -> None:
+    job = freeze_the_last_copy(saved=True, max_restarts=max_restarts)
+    assert (place(job, 1) != "b") == lost
+
+
+def test_frozen_last_copy_without_a_checkpoint_is_kept_until_its_agent_dies() -> None:
+    job = freeze_the_last_copy(saved=False)
+    job.send(AgentDisconnected(node="b", reason="no pong"))
+    for outcome, lost in [("reached", False), ("refused", True)]:
+        for _ in range(20):
+            answer(job, outcome)
+            job.advance_time(0.25)
+        assert (place(job, 1) != "b") == lost
+    assert job.log_text().count("node b is frozen") == 1
+
+
 def test_probes_without_results_do_not_lose_a_node() -> None:
     job = two_and_a_spare_node()
     job.send(HeartbeatMissed(node="b", silent_s=1.0))
