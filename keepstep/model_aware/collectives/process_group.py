@@ -98,7 +98,9 @@ class ElasticGroup(ForwardingGroup):
         # Over the inner group, if ranks span several nodes.
         self.network_barrier: NetworkBarrier | None = None
         self.flight_recorder: GroupRecorder | None = None
-        self.waiting = False  # the main thread is blocked on one of its operations
+        self.waiting = (
+            False  # the main thread, or a GPU's backward thread, is blocked on one of its operations
+        )
 
     @property
     def key(self) -> str:
@@ -124,7 +126,7 @@ class ElasticGroup(ForwardingGroup):
 
     def wait_for(self, work: Any) -> None:
         """Wait for an operation of the inner group. Raises RuntimeError if it failed or can never complete."""
-        self.waiting = threading.get_ident() == _MAIN
+        self.waiting = threading.get_ident() == _MAIN or torch._C._current_graph_task_id() >= 0
         try:
             wait_for_completion(work, self.registry.fabric, self.registry.outstanding)
         except AbandonedError:

@@ -62,6 +62,7 @@ OPTIONAL_FEATURES = {
 
 # Dotted name -> the feature that needs it. A name that cannot be resolved is missing.
 INTERNALS: dict[str, str] = {
+    "torch._C._current_graph_task_id": GROUPS,
     f"{_DIST}.ProcessGroup": GROUPS,
     f"{_DIST}.ProcessGroup._register_backend": GROUPS,
     f"{_DIST}.ProcessGroup._set_default_backend": GROUPS,

@@ -22,7 +22,7 @@ NOT_FROM_TORCH = {
     *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank", "_identity", "_segment"),
     *("_replace", "_bit_generator"),
-    *("_backend_options", "_fabric", "_group", "_store", "_uses_pair_communicator"),
+    *("_backend_options", "_fabric", "_group", "_request", "_store", "_uses_pair_communicator"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
     "_initial_iter_for_state_dict",
