@@ -6,6 +6,9 @@ import threading
 
 import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
+from torch.distributed.fsdp import fully_shard
 
 from keepstep.transparent.collectives import results as module
 from keepstep.transparent.collectives.results import WarmupResultCache
@@ -56,6 +59,22 @@ def test_parameters_that_the_script_broadcasts_are_not_kept(limit_bytes: int) ->
     results, parameter = WarmupResultCache(lambda: limit_bytes), torch.nn.Parameter(torch.zeros(32 * KIB))
     receive(results, parameter.data)
     assert results.serialize() == (b"", None)
+
+
+@pytest.mark.parametrize("limit_bytes", [0, 1024 * KIB])
+def test_weights_that_rank_0_broadcasts_into_fsdp2_are_not_kept(
+    limit_bytes: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    """They arrive in temporary tensors, and are left out only because `fully_shard` advances autograd's counter."""
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    request.addfinalizer(dist.destroy_process_group)
+    results = WarmupResultCache(lambda: limit_bytes)
+    keys = []
+    monkeypatch.setattr(dist, "broadcast", lambda tensor, **_: keys.append(receive(results, tensor)))
+    model = fully_shard(torch.nn.Linear(KIB, 32, bias=False, device="meta")).to_empty(device="cpu")
+    options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+    set_model_state_dict(model, {"weight": torch.ones(32, KIB)}, options=options)
+    assert keys and results.serialize() == (b"", None)
 
 
 def test_gradients_that_the_script_reduces_are_not_kept() -> None:
