@@ -121,3 +121,22 @@ def calls_nccl_like_transformer_engine():
 def test_job_that_takes_a_communicator_trains_unprotected(lane, mode):
     job = lane.run(calls_nccl_like_transformer_engine, env={"TEST_MODE": mode}, spares=1)
     assert job.status == 0 and "takes an NCCL communicator with _comm_ptr()" in job.output, job.output
+
+
+def trains_a_few_steps():
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    wrap = fully_shard if os.environ["TEST_LAYOUT"] == "fsdp" else torch.nn.parallel.DistributedDataParallel
+    model = wrap(torch.nn.Linear(4, 4, device="cuda"))
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(7):
+        model(torch.ones(2, 4, device="cuda")).sum().backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("layout", "chosen", "offers"), [("fsdp", {}, 1), ("ddp", {}, 0), ("fsdp", {"NCCL_NVLS_ENABLE": "0"}, 0)]
+)
+def test_nvls_is_offered_if_survivors_would_restart(stub, layout, chosen, offers):
+    job = stub.run(trains_a_few_steps, env={"TEST_LAYOUT": layout, **chosen})
+    assert job.status == 0 and job.output.count("NCCL_NVLS_ENABLE=2") == offers, job.output

@@ -23,6 +23,7 @@ from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, DeviceWork
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl2 import Nccl2Group
 
+NVLS = "NCCL_NVLS_ENABLE"
 # Must be set before the first group is created.
 ENVIRONMENT = {
     # PyTorch's watchdog must record errors, but neither abort communicators nor exit a surviving rank.
@@ -36,7 +37,8 @@ ENVIRONMENT = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
     # Connecting inside a later collective would block its launch on the peers, where no abort can reach it.
     "NCCL_RUNTIME_CONNECT": "0",
-    "NCCL_NVLS_ENABLE": "0",
+    # NCCL reads this once, before it is known whether the survivors of this job will abort or restart.
+    NVLS: "0",
 }
 POLL_S, _MAX_POLL_S = 0.0001, 0.005
 # An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
