@@ -21,8 +21,8 @@ from keepstep.worker.groups.gloo import GlooFabric, fold, unfold
 from keepstep.worker.groups.status import ScriptPlace
 from tests.unit.worker.store_server import StoreServer
 
-# One write and one gather for the members, the same for gloo, and one lookup of the measured workload.
-REQUESTS_PER_RANK = 5
+# One write and one gather for the members, and the same for gloo.
+REQUESTS_PER_RANK = 4
 
 
 @pytest.fixture
