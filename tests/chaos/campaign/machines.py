@@ -54,6 +54,7 @@ class Site:
         self.live: dict[str, Node] = {}
         self._copies: list[dict] = []
         self._stopped: list[psutil.Process] = []
+        self._thawed: dict[str, int] = {}  # by node: the warnings that were acted on
         for number in range(plan.ranks + SPARES):
             self._add_node(spare=number >= plan.ranks)
 
@@ -87,13 +88,17 @@ class Site:
                 self._add_node(spare=True)
 
     def continue_last_copies(self) -> None:
-        """Continue the stopped workers for which the controller asks it, because they hold the only copy."""
+        """Continue the stopped workers and frozen nodes that the controller waits for, because they hold the only copy."""
         consoles = (
             self._folder / "controller/controller.console.txt",
             self.controller_dir().path / "console.txt",
         )
         text = "".join(path.read_text(errors="replace") for path in consoles if path.exists())
         _resume([worker for worker in self._stopped if f"kill -CONT {worker.pid} " in text])
+        for name, node in self.live.items():
+            if (warnings := text.count(f"node {name} is frozen")) > self._thawed.get(name, 0):
+                self._thawed[name] = warnings
+                _resume(node.processes())
 
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self.job.nodes)}"
