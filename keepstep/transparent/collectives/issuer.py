@@ -200,7 +200,8 @@ class Issuer:
 
         For direct collectives, only the current stream waits.
         """
-        if threading.current_thread() is not threading.main_thread():
+        is_in_backward = torch._C._current_graph_task_id() >= 0  # on a GPU, that is another thread
+        if threading.current_thread() is not threading.main_thread() and not is_in_backward:
             return
         self.observe_direct(channel)
         if channel is not None:
