@@ -98,9 +98,8 @@ class ElasticGroup(ForwardingGroup):
         # Over the inner group, if ranks span several nodes.
         self.network_barrier: NetworkBarrier | None = None
         self.flight_recorder: GroupRecorder | None = None
-        self.waiting = (
-            False  # the main thread, or a GPU's backward thread, is blocked on one of its operations
-        )
+        # The main thread, or a GPU's backward thread, is blocked on one of its operations.
+        self.waiting = False
 
     @property
     def key(self) -> str:

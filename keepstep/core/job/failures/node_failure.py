@@ -10,7 +10,7 @@ Two independent signs are required. Any of these pairs is enough:
 A node is not declared lost while steps are being published, because every step needs all ranks. Failure
 reports do not count against a node that holds the last copy of a shard: they may only mean that its agent, which
 can host the store, is restarting. A silent node gets a few seconds to return, unless it can be replaced at once.
-A frozen node that holds the last copy of a shard is given up only if the job has a checkpoint.
+A frozen node that holds the last copy of a shard gets `spare_timeout_s`, unless the job has a checkpoint.
 """
 
 from __future__ import annotations
@@ -226,7 +226,8 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
                 "its ranks"
             )
         # The controller itself closes a frozen agent's connection after a while, which is no new evidence.
-        if now_s >= _wait_until_s(state, node) and not (node.frozen and _holds_all_progress(state, node)):
+        may_thaw = node.frozen and now_s < node.since_s + config.spare_timeout_s
+        if now_s >= _wait_until_s(state, node) and not (may_thaw and _holds_all_progress(state, node)):
             return f"its agent did not reconnect within {config.agent_wait_s:g} s"
     probe_round = node.probe_round
     if probe_round is None or not (probe_round.complete or now_s >= probe_round.until_s):
@@ -241,7 +242,7 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
         if REACHED in outcomes and not node.frozen and _holds_all_progress(state, node):
             state.log(
                 f"node {node.name} is frozen, but holds the last copy of a shard, and there is no checkpoint: "
-                "waiting for it. To give up that state, kill its agent or power it off",
+                f"waiting for it, for at most {config.spare_timeout_s:.0f} s",
                 "warning",
             )
         node.frozen = REACHED in outcomes

@@ -246,10 +246,11 @@ def test_frozen_last_copy_is_given_up_if_the_job_can_roll_back(max_restarts: int
     assert (place(job, 1) != "b") == lost
 
 
-def test_frozen_last_copy_without_a_checkpoint_is_kept_until_its_agent_dies() -> None:
-    job = freeze_the_last_copy(saved=False)
+@pytest.mark.parametrize(("later", "timeout_s"), [("refused", 600.0), ("reached", 39.0)])
+def test_frozen_last_copy_is_kept_until_its_agent_dies_or_the_timeout(later: str, timeout_s: float) -> None:
+    job = freeze_the_last_copy(saved=False, spare_timeout_s=timeout_s)
     job.send(AgentDisconnected(node="b", reason="no pong"))
-    for outcome, lost in [("reached", False), ("refused", True)]:
+    for outcome, lost in [("reached", False), (later, True)]:
         for _ in range(20):
             answer(job, outcome)
             job.advance_time(0.25)
