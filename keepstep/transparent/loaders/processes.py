@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import queue
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -44,8 +45,7 @@ class Processes:
         self.workers[number], self.requests[number] = worker, requests
 
     def watch(self) -> None:
-        """Have PyTorch's SIGCHLD handler report the death of a worker."""
-        _utils.signal_handling._set_worker_pids(id(self), tuple(one.pid for one in self.workers.values()))
+        """Have `receive` report the death of a worker."""
         _utils.signal_handling._set_SIGCHLD_handler()
         self._is_watched = True
 
@@ -54,11 +54,31 @@ class Processes:
         if self._pin_device is not None and self._pin_thread is None:
             self._start_pinning()
         try:
-            return self._output.get(timeout=timeout_s)
+            with self._raising_on_worker_death():
+                return self._output.get(timeout=timeout_s)
         except queue.Empty:
             if self._pin_thread is not None and not self._pin_thread.is_alive():
                 raise RuntimeError("Pin memory thread exited unexpectedly") from None
             raise
+
+    @contextlib.contextmanager
+    def _raising_on_worker_death(self) -> Iterator[None]:
+        """Let PyTorch's SIGCHLD handler raise, which alone ends the read of a killed worker's partial message.
+
+        At other times its exception could land in a commit point, and be taken for a reason to end protection.
+        """
+        workers = list(self.workers.values()) if self._is_watched else []
+        _utils.signal_handling._set_worker_pids(id(self), tuple(worker.pid for worker in workers))
+        try:
+            _utils.signal_handling._error_if_any_worker_fails()
+            for worker in workers:
+                if worker.exitcode:  # PyTorch does not see one that has been reaped
+                    raise RuntimeError(
+                        f"DataLoader worker (pid {worker.pid}) exited with status {worker.exitcode}"
+                    )
+            yield
+        finally:
+            _utils.signal_handling._remove_worker_pids(id(self))
 
     def finish(self) -> None:
         """Tell the workers that no more batches are needed."""
@@ -74,9 +94,7 @@ class Processes:
             one.close()
 
     def _release(self) -> None:
-        if self._is_watched:
-            _utils.signal_handling._remove_worker_pids(id(self))
-            self._is_watched = False
+        self._is_watched = False
         if self._pin_thread is not None and not self._pin_done.is_set():
             self._pin_done.set()
             self._results.put((None, None))  # wakes the thread
