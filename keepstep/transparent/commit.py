@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 import traceback
 from collections.abc import Iterable
@@ -204,6 +205,8 @@ class CommitCoordinator:
     def after_update(self, optimizer: Optimizer) -> None:
         """Count the step, also if the update raised an exception that the script may handle."""
         session = self._session
+        # An update that has raised is incomplete, and the mirror is about to take it for the committed one.
+        session.retries_exceptions = sys.exception() is None
         self._faults.end_block()
         if self._captures:
             self._script.tensors.after_update(optimizer)

@@ -31,3 +31,17 @@ def test_injected_error_is_recovered_through_the_scripts_handlers(lane, mode):
     faults = ["rank=1,step=5,kind=gpu-error", "rank=0,step=10,at=backward,kind=gpu-error"]
     job = lane.assert_recovers(program, *faults, spares=2, timeout_s=300)
     assert [incident["cause"] for incident in job.ledger("incident_closed")] == ["hardware"] * 2
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_error_in_keepsteps_own_kernels_does_not_end_protection(stub, mode, layout):
+    delays = {6: 0, 10: 4, 14: 12, 18: 25, 22: 45}
+    faults = " ".join(f"ecc_error={kernels}:1:commit-{step}" for step, kernels in delays.items())
+    program = [str(jobs.SCRIPT.with_name("node_faults.py")), mode, layout]
+    job = stub.run(program, spares=len(delays), env={"TEST_FAULTS": faults}, timeout_s=300)
+    # A rank that fails in its update has not written that step's time, so only the final states are comparable.
+    assert job.status == 0 and len(job.reports.finals) == 2, job.output
+    assert job.reports.finals == stub.baseline(program, 2).reports.finals
+    incidents = job.ledger("incident_closed")
+    outcomes = [(found["cause"], found["steps_lost"], found.get("inexact_reason")) for found in incidents]
+    assert outcomes == [("hardware", 0, None)] * len(delays)

@@ -36,6 +36,7 @@ class Checks:
         self._successes: dict[str, int] = {}  # failing check -> consecutive successes since
         self._reported: dict[str, tuple[str, int]] = {}  # check -> its reason without numbers, and the step
         self.on_disabled: Callable[[], None] = lambda: None
+        self.before_report: Callable[[], None] = lambda: None
 
     @property
     def disabled(self) -> bool:
@@ -76,6 +77,7 @@ class Checks:
         known_cause, known_step = self._reported.get(check, (cause, step))
         has_changed = check != SCRIPT and cause != known_cause and step >= known_step + REPORT_INTERVAL_STEPS
         if check not in self._successes or has_changed:
+            self.before_report()
             self._reported[check] = (cause, step)
             self._log(f"no longer protected: {reason}")
             self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))

@@ -83,6 +83,8 @@ class MirrorAssignment:
 
     def _report(self, coverage: Coverage) -> None:
         session = self._session
+        if coverage.failure:
+            session.check_device()
         session.link.send(
             MirrorChanged(
                 worker=session.worker,

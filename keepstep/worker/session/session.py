@@ -52,6 +52,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.barriers import LocalBarrier
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import GroupStatus
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.client import MirrorClient
@@ -76,6 +77,15 @@ def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
         return FlightRecorder.create(flight_recorder_path(identity.segment_path), identity.worker)
     except OSError:
         return None
+
+
+def _is_capturing_graph(device: torch.device) -> bool:
+    """Return whether this thread is capturing a CUDA graph, which a query of the device would invalidate."""
+    try:
+        with torch.cuda.device(device):
+            return torch.cuda.is_current_stream_capturing()
+    except RuntimeError:
+        return False
 
 
 class Released(BaseException):
@@ -138,6 +148,7 @@ class Session:
         self.groups.observing = self.link.welcome.mode == "observe"
         self.checks = Checks(identity.worker, self.link.send, self.log)
         self.checks.on_disabled = self._stop_masking_failures
+        self.checks.before_report = self.check_device
         self.job_protected = True  # as the controller last reported
         self.checkpoints = CheckpointControl(
             self, self.link.welcome.checkpoints, self.link.send, self.groups.abort
@@ -228,6 +239,14 @@ class Session:
     def disable_protection(self, reason: str) -> None:
         """Turn protection off for the rest of the job, naming the script's current line."""
         self.checks.disable(at_script_line(reason), self.machine.step_count)
+
+    def check_device(self) -> None:
+        """Exit if the GPU is broken. Call before reporting a loss of protection, which would prevent its replacement."""
+        fabric = self.fabric
+        if not isinstance(fabric, NcclFabric) or fabric.device.index is None or self.groups.forked:
+            return
+        if torch.cuda.is_initialized() and not _is_capturing_graph(fabric.device):
+            fabric.check_device()
 
     def _stop_masking_failures(self) -> None:
         """No step will be retried, so a failed collective must raise instead of returning placeholder values."""

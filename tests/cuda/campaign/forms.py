@@ -3,13 +3,21 @@
 import errno
 import multiprocessing
 import os
+import random
 import signal
 
 from tests.cuda.stub import control
 
+KERNELS_PER_STEP = 100
+
 
 def ecc_error():
     control.inject_cuda_error()
+
+
+def ecc_error_anywhere():
+    """Fail within about a step, so also in the commit point and in the update."""
+    control.inject_cuda_error_later(random.SystemRandom().randrange(KERNELS_PER_STEP))
 
 
 def ecc_error_in_collective():

@@ -19,7 +19,13 @@ LOST_NODE = "lost_node"
 NVLINK = "nvlink_error"  # on all ranks of a node
 WITH_BLOCKED_PEER = "error_with_blocked_peer"
 
-_MEMORY_ERRORS = ("ecc_error", "ecc_error_in_collective", "triton_error", "wrapped_error", "broken_gpu")
+_MEMORY_ERRORS = (
+    "ecc_error_anywhere",
+    "ecc_error_in_collective",
+    "triton_error",
+    "wrapped_error",
+    "broken_gpu",
+)
 FORMS = {
     "GPU": (
         "launch_failure",

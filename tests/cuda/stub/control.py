@@ -51,6 +51,11 @@ def inject_cuda_error_in_collective(code: int = ECC_ERROR) -> None:
     variable("collective_cuda_error").value = code
 
 
+def inject_cuda_error_later(kernels: int) -> None:
+    """Like `inject_cuda_error`, but after that many more kernels, which may be Keepstep's own."""
+    variable("failing_kernel").value = variable("kernels").value + kernels + 1
+
+
 def break_gpu() -> None:
     """Like `inject_cuda_error`, but also for later processes of this job and node that use the current GPU."""
     library.stub_break_device()

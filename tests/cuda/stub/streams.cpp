@@ -10,7 +10,7 @@
 
 #include "stub.h"
 
-Variable stub_spin, stub_host_waits, stub_synchronizations;
+Variable stub_spin, stub_host_waits, stub_synchronizations, stub_failing_kernel;
 
 struct CUstream_st {
   int device = 0;
@@ -164,7 +164,7 @@ extern "C" {
 // operators.py computes on the calling thread, so it must first wait for the stream. A GPU would not block the
 // host here, and the wait is not counted. Nothing can read a result behind a stuck kernel, so the host runs ahead.
 cudaError_t stub_begin_kernel(cudaStream_t stream) {
-  stub_kernels++;
+  if (++stub_kernels == stub_failing_kernel) stub_cuda_error = cudaErrorECCUncorrectable;
   failed_queries.clear();
   Tasks tasks = pending(stream);
   return any_stuck(tasks) ? take_queue_entry(stream) : wait_for(tasks);

@@ -15,6 +15,7 @@ using Variable = std::atomic<int64_t>;
 extern "C" {
 extern Variable stub_collective_ms, stub_copy_ms, stub_spin, stub_abort_waits, stub_launch_blocks;
 extern Variable stub_cuda_error, stub_collective_cuda_error, stub_queries_after_abort, stub_lose_operation;
+extern Variable stub_failing_kernel;
 extern Variable stub_host_waits, stub_synchronizations, stub_host_copies, stub_host_copy_bytes;
 extern Variable stub_kernels, stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
 

@@ -65,6 +65,7 @@ def test_recurring_exception_ends_the_job_with_its_exit_code(run, mode):
     [
         ("transparent", "deliberate_exit:1:7", 7),
         ("transparent", "storage:0:7 storage:1:7", 1),
+        ("transparent", "storage:1:update-7", 1),
         ("model-aware", "storage:1:after-7", 1),
     ],
 )

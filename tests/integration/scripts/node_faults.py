@@ -1,6 +1,7 @@
 """Faults that kill no rank: `node_faults.py MODE ddp|fsdp`, on a GPU if there is one.
 
-TEST_FAULTS lists FAULT:RANK:STEP, which happens once, or FAULT:RANK:STEP:always. TEST_TIMEOUT is the group's.
+TEST_FAULTS lists FAULT:RANK:STEP, which happens once, or FAULT:RANK:STEP:always. The steps commit-N, update-N and after-N lie
+before, in and after `optimizer.step()`. TEST_TIMEOUT is the group's.
 """
 
 import atexit
@@ -43,8 +44,16 @@ def deliberate_exit():
 
 
 def loader():
-    multiprocessing.active_children()[0].kill()
-    time.sleep(60)  # PyTorch's signal handler raises
+    """Kill a loader's worker. The error must not be asynchronous, or it could land in Keepstep's own code."""
+    try:
+        multiprocessing.active_children()[0].kill()
+        time.sleep(0.5)
+    except RuntimeError:
+        os.abort()
+
+
+def ecc_error(kernels):
+    control.inject_cuda_error_later(int(kernels))
 
 
 def die():
@@ -100,7 +109,14 @@ def is_first_time(name):
 def inject(step):
     for name, rank, at, *always in FAULTS:
         if (rank, at) == (str(dist.get_rank()), step) and (always or is_first_time(f"{name}-{rank}-{at}")):
-            globals()[name]()
+            function, *arguments = name.split("=")
+            globals()[function](*arguments)
+
+
+class FaultyAdamW(torch.optim.AdamW):
+    def step(self):
+        inject(f"update-{index}")
+        super().step()
 
 
 def train_step(step, batch):
@@ -113,6 +129,7 @@ def train_step(step, batch):
     loss.backward()
     if MODE != "transparent":
         run.report(loss=loss.item())
+    inject(f"commit-{step}")
     optimizer.step()
     optimizer.zero_grad()
     inject(f"after-{step}")
@@ -129,7 +146,8 @@ atexit.register(os.write, 2, b"the exit handler ran\n")
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 8).to(DEVICE)
 model = fully_shard(model) if LAYOUT == "fsdp" else torch.nn.parallel.DistributedDataParallel(model)
-optimizer = torch.optim.AdamW(model.parameters())
+optimizer_class = FaultyAdamW if ":update-" in os.environ.get("TEST_FAULTS", "") else torch.optim.AdamW
+optimizer = optimizer_class(model.parameters())
 torch.manual_seed(dist.get_rank())
 batches = torch.utils.data.DataLoader(
     torch.randn(4 * STEPS, 8), batch_size=4, num_workers=int(DEVICE == "cpu")

@@ -246,7 +246,7 @@ def test_frozen_last_copy_is_given_up_if_the_job_can_roll_back(max_restarts: int
     assert (place(job, 1) != "b") == lost
 
 
-@pytest.mark.parametrize(("later", "timeout_s"), [("refused", 600.0), ("reached", 39.0)])
+@pytest.mark.parametrize(("later", "timeout_s"), [("refused", 600.0), ("reached", 44.0)])
 def test_frozen_last_copy_is_kept_until_its_agent_dies_or_the_timeout(later: str, timeout_s: float) -> None:
     job = freeze_the_last_copy(saved=False, spare_timeout_s=timeout_s)
     job.send(AgentDisconnected(node="b", reason="no pong"))
