@@ -84,7 +84,7 @@ def script_with(folder: Path, line: str) -> str:
     return str(script)
 
 
-def test_script_error_ends_the_job_with_its_traceback_without_using_a_spare(tmp_path: Path) -> None:
+def test_script_error_ends_the_job_with_its_traceback_after_one_retry(tmp_path: Path) -> None:
     script = script_with(tmp_path, "if step.number == 6 and run.rank == 1: {}['lost key']")
     job = run_job(tmp_path / "run", [script], ranks=2, spares=1)
     assert job.status == 1, job.output
@@ -94,7 +94,7 @@ def test_script_error_ends_the_job_with_its_traceback_without_using_a_spare(tmp_
         job.output.index("ended with exit code 1"),
     )
     assert trace < job.output.index("{}['lost key']") < summary
-    assert len(job.ledger("generation")) == 1
+    assert len(job.ledger("generation")) == 2
 
 
 def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path: Path) -> None:
