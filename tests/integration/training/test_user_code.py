@@ -97,6 +97,17 @@ def test_script_error_ends_the_job_with_its_traceback_after_one_retry(tmp_path: 
     assert len(job.ledger("generation")) == 2
 
 
+def test_gpu_error_behind_an_exit_is_recovered_in_a_new_interpreter(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.delenv("KEEPSTEP_PRELOAD", raising=False)
+    line = (
+        "if step.number == 6 and __import__('os').environ['KEEPSTEP_WORKER'] == '1': "
+        "raise SystemExit(1) from RuntimeError('CUDA driver error: unspecified launch failure')"
+    )
+    job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=1)
+    assert job.status == 0, job.output
+    assert [incident["cause"] for incident in job.ledger("incident_closed")] == ["hardware"]
+
+
 def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path: Path) -> None:
     line = "if step.number == 6 and run.rank == 1: raise RuntimeError('CUDA error: of the script')"
     job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=2)
