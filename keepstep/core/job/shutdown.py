@@ -121,8 +121,8 @@ def all_exited_cleanly(state: JobState) -> bool:
 
 
 def _final_ranks(state: JobState) -> Sequence[int]:
-    """Return the workers that ran the script to its end. In transparent mode, a switch may still be pending."""
-    return state.generations[-2 if state.transparent and state.moves.pending else -1].ranks
+    """Return the workers that ran the script to its end. A migration's switch may still be pending."""
+    return state.generations[-2 if state.moves.pending else -1].ranks
 
 
 def advance_finish(state: JobState, now_s: float) -> None:

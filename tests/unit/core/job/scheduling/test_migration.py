@@ -475,3 +475,13 @@ def test_target_death_never_affects_a_rank_in_any_event_order(
     assert {incident["cause"] for incident in closed} == {"migration"}, job.log_text()
     assert closed[-1]["resolution"] == "moved" and not dead & set(job.generation.ranks)
     assert (job.generation.ranks[0], job.generation.ranks[2]) == (0, 2), "no other rank is affected"
+
+
+def test_job_that_finishes_before_the_switch_waits_for_the_source_only() -> None:
+    job = training()
+    ready(job, prepare(job, 1))
+    for worker in (0, 2, 1):
+        assert not of(EndJob, job.past)
+        job.send(WorkerFinished(worker=worker, step=6, generation=0))
+        job.die(worker, status=0, step=6)
+    assert [end.exit_code for end in of(EndJob, job.past)] == [0]
