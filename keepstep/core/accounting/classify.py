@@ -355,7 +355,7 @@ def _cause(record: FailureRecord) -> Finding:
         case "suspicion":
             return _cause_of_suspicion(record, reason)
         case "death":
-            return _cause_of_death(record.victims[0] if record.victims else {}, reason)
+            return _cause_of_death(record, reason)
     return Cause.UNKNOWN, LOW, reason
 
 
@@ -417,11 +417,11 @@ def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:
     return Cause.HOST, MEDIUM if state == "D" else LOW, reason
 
 
-def _cause_of_death(victim: Mapping[str, Any], reason: str) -> Finding:
+def _cause_of_death(record: FailureRecord, reason: str) -> Finding:
     """Classify a death by its exit status."""
     if OUT_OF_MEMORY in reason:
         return Cause.HOST, MEDIUM, reason
-    status = victim.get("status")
+    status = record.victims[0].get("status") if record.victims else None
     if status is None:
         return Cause.UNKNOWN, LOW, reason
     if -status in STOP_SIGNALS:
@@ -430,4 +430,7 @@ def _cause_of_death(victim: Mapping[str, Any], reason: str) -> Finding:
         return Cause.HARDWARE, MEDIUM, reason
     if status == -signal.SIGKILL:
         return Cause.HOST, LOW, reason
+    # A replacement has run the same step without crashing, so a driver or the memory is as likely as the script.
+    if status < 0 and _outcome(record) in (FailureOutcome.REPLICA, FailureOutcome.MIRROR):
+        return Cause.UNKNOWN, LOW, reason
     return Cause.SOFTWARE, MEDIUM, reason

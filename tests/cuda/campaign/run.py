@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from keepstep.core.accounting.classify import Cause
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
 from tests.cuda.campaign.plan import (
@@ -180,7 +181,7 @@ class GpuCampaign:
 
     def _check_guarantee(self) -> None:
         report = json.loads(keepstep("guarantee", "report", "--json", str(self._job.run.path)))
-        blamed = [failure for failure in report["incidents"] if not failure["supported"]]
+        blamed = [failure for failure in report["incidents"] if failure["cause"] == Cause.SOFTWARE]
         assert report["incidents"] and not blamed, blamed
 
     def _compare(self, last_step: int) -> None:

@@ -99,7 +99,7 @@ def test_rebuilt_rank_is_resolved_without_lost_steps() -> None:
         (-9, {"oom_killed": True}, Cause.HOST, "medium"),
         (-15, {}, Cause.SCHEDULER, "medium"),
         (-7, {}, Cause.HARDWARE, "medium"),
-        (-11, {}, Cause.SOFTWARE, "medium"),
+        (-11, {}, Cause.UNKNOWN, "low"),
         (3, {}, Cause.SOFTWARE, "medium"),
         (None, {}, Cause.UNKNOWN, "low"),
     ],
