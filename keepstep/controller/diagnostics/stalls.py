@@ -5,7 +5,7 @@ The agent still decides whether that rank hangs or is just slow (`keepstep.core.
 caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
 controller also decides what follows when a process group's timeout has passed, and retries a collective that lacks
 nobody (`keepstep.core.detection.retries`). The job's state machine acts on stalled GPUs and blocked interpreters
-(`keepstep.core.job.failures.stalls`). No requests are sent while training makes progress.
+(`keepstep.core.job.retries.stalls`). No requests are sent while training makes progress.
 """
 
 from __future__ import annotations

@@ -11,8 +11,6 @@ from collections.abc import Collection, Sequence
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up
-from keepstep.core.job.failures.escalation import count_failed_generation, may_reconnect, restart_in_place
-from keepstep.core.job.failures.exceptions import advance_retries
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.fallback import has_progress, train_unprotected
@@ -40,6 +38,8 @@ from keepstep.core.job.protection.self_checks import (
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
 from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_if_due
 from keepstep.core.job.restoring import is_warming_up, successors_in_place
+from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
+from keepstep.core.job.retries.exceptions import advance_retries
 from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
 from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers

@@ -75,7 +75,6 @@ from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
 from keepstep.core.job.decisions import advance, next_deadline_s
 from keepstep.core.job.divergence import handle_replica_event
 from keepstep.core.job.failures.agents import agent_joined, expire_absent_nodes, node_lost
-from keepstep.core.job.failures.exceptions import exception_raised
 from keepstep.core.job.failures.node_failure import (
     agent_disconnected,
     heartbeat_late,
@@ -86,7 +85,6 @@ from keepstep.core.job.failures.node_failure import (
 )
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
 from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
-from keepstep.core.job.failures.stalls import ranks_stalled
 from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.job.fallback import protection_unavailable
 from keepstep.core.job.modes import mode_chosen
@@ -113,6 +111,8 @@ from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.restore import rebuild
 from keepstep.core.job.restoring import awaits_replacement, restore_failed
 from keepstep.core.job.resuming import check_mode
+from keepstep.core.job.retries.exceptions import exception_raised
+from keepstep.core.job.retries.stalls import ranks_stalled
 from keepstep.core.job.scheduling.backfill import backfill_ended
 from keepstep.core.job.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.job.scheduling.preemption import (

@@ -9,7 +9,7 @@ from keepstep.core.events import ExceptionRaised
 
 @dataclass(slots=True, kw_only=True)
 class ExceptionRetries:
-    """The state of `keepstep.core.job.failures.exceptions`.
+    """The state of `keepstep.core.job.retries.exceptions`.
 
     Attributes:
         pending: By worker, the exceptions whose workers wait for a decision, which is due at `decide_s`.
@@ -26,7 +26,7 @@ class ExceptionRetries:
 
 @dataclass(slots=True, kw_only=True)
 class StallHistory:
-    """The state of `keepstep.core.job.failures.stalls`.
+    """The state of `keepstep.core.job.retries.stalls`.
 
     Attributes:
         watched_s: By worker, the length of a stall that would lead to a recovery if it went on.

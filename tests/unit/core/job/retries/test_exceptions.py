@@ -6,7 +6,7 @@ import pytest
 
 from keepstep.core.actions import EndJob, RefuseRetry
 from keepstep.core.events import ExceptionRaised, SelfCheckFailed
-from keepstep.core.job.failures.exceptions import BUDGET_PERIOD_S, GATHER_S, MAX_RETRIES
+from keepstep.core.job.retries.exceptions import BUDGET_PERIOD_S, GATHER_S, MAX_RETRIES
 from keepstep.exit_codes import EXIT_PEER_LOST
 from tests.unit.core.harness import of
 from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, with_shards

@@ -1,0 +1,1 @@
+"""Rules of both modes for failures in which no process dies: exceptions, stalls and recoveries that fail."""
