@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import socket
 import subprocess
 import sys
@@ -160,7 +161,9 @@ for path, command in json.loads(sys.argv[1]):
 
 
 @pytest.mark.slow
-def test_permission_error_on_another_users_job_is_reported(dead_run: RunDirectory) -> None:
+def test_permission_error_on_another_users_job_is_reported(dead_run: RunDirectory, tmp_path_factory) -> None:
+    # The last command searches the run's parent, which must not hold the files of other tests.
+    dead_run = RunDirectory(shutil.copytree(dead_run.path, tmp_path_factory.mktemp("runs") / "run"))
     change(dead_run, pid=os.getpid())
     log = dead_run.path / "logs" / "worker-0.stdout"
     log.touch()
