@@ -261,6 +261,11 @@ class JobState:
         return self.generations[-1].start_step if self.generations else 0
 
     @property
+    def has_checkpoint(self) -> bool:
+        """Whether the job has saved a checkpoint, or has started from one."""
+        return bool(self.checkpoints.saved_step or self.start_step)
+
+    @property
     def setup_steps(self) -> int:
         """The published steps from which a lost rank is replaced."""
         return self.start_step + (TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps)

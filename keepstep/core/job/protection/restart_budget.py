@@ -40,8 +40,7 @@ def needs_explicit_limit(state: JobState) -> bool:
 
     An unmodified script may not expect to start again from step 0.
     """
-    has_checkpoint = state.checkpoints.saved_step or state.start_step
-    return state.transparent and state.config.default_restart_budget and not has_checkpoint
+    return state.transparent and state.config.default_restart_budget and not state.has_checkpoint
 
 
 def may_start_worker(state: JobState) -> bool:

@@ -102,13 +102,12 @@ def _is_blocked_on_gpus(state: JobState, event: RanksStalled, limit_s: float) ->
 def _end_blocked_survivors(state: JobState, event: RanksStalled, now_s: float) -> None:
     """End the survivors that cannot take part in the recovery, because none of their threads gets the GIL."""
     limit_s = _stall_timeout_s(state)
-    has_checkpoint = bool(state.checkpoints.saved_step or state.start_step)
     for number in _members_past(state, event.holding_gil_s, limit_s):
         if not has_state(state, number):
             continue  # a warm-up has no peers that it could be waiting for
         blocked_s = event.holding_gil_s[number]
         text = f"has been blocked in native code for {blocked_s:.0f} s, and cannot join the recovery"
-        if can_restore(state, {number}) or (has_checkpoint and blocked_s >= LAST_COPY_FACTOR * limit_s):
+        if can_restore(state, {number}) or (state.has_checkpoint and blocked_s >= LAST_COPY_FACTOR * limit_s):
             kill_to_restart(state, state.members.workers[number], text, now_s)
         elif number not in state.stalls.awaited:
             state.stalls.awaited.add(number)
