@@ -19,9 +19,9 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
-from keepstep.transparent.snapshot.image import without_data
+from keepstep.transparent.snapshot.images.image import without_data
+from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.modules import source_checksums
-from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 from keepstep.worker.process import input_recorder
 

@@ -28,7 +28,8 @@ from keepstep.transparent import collectives, cpython, launch, loaders, sandbox,
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives import foreign
-from keepstep.transparent.snapshot import autotuning, cuda_rules
+from keepstep.transparent.snapshot import autotuning
+from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.tensors import traits, zero
 from keepstep.transparent.warmup import Restored
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
+from keepstep.transparent.collectives.operations.log import SHARD_LIMIT_VARIABLE
 from tests.transparent.harness import (
     CATCH_UP,
     RESTORE,

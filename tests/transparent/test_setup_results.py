@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.transparent.collectives.log import LIMIT_VARIABLE
+from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE
 from tests.transparent.harness import (
     JobDescription,
     Kill,

@@ -1,7 +1,7 @@
 """State that may change without being part of a snapshot. Every entry gives its reason.
 
 An entry is safe only if a process that lacks the change computes the same results. A counter whose values are
-keys in restored state is not: it belongs in `snapshot/process.py`.
+keys in restored state is not: it belongs in `snapshot/interpreter/process.py`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import functools
 import sys
 from types import FunctionType
 
-_COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/compiler.py"
-_CARRIED = "restored by snapshot/process.py or snapshot/settings.py"
+_COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/interpreter/compiler.py"
+_CARRIED = "restored by snapshot/interpreter/process.py or snapshot/interpreter/settings.py"
 _CONSOLE = "console output"
 _TRACKER = "an experiment tracker's connection and buffers, which never feed back into training"
 _CONNECTIONS = "connection pools and caches of file listings"
@@ -78,7 +78,7 @@ NAMES = {
 }
 
 # The standard library holds caches, the import machinery, logging, warning registries and handles of the
-# process. Its settings are in snapshot/settings.py. These modules are the exceptions.
+# process. Its settings are in snapshot/interpreter/settings.py. These modules are the exceptions.
 WATCHED_STANDARD_MODULES = frozenset({"random", "builtins"})
 
 # Attributes of any function or object.

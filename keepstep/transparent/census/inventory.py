@@ -21,8 +21,8 @@ from keepstep.transparent.census.watches import (
     ObjectGroup,
     Variable,
 )
+from keepstep.transparent.snapshot.large_data.writes import Words
 from keepstep.transparent.snapshot.modules import class_location
-from keepstep.transparent.snapshot.writes import Words
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
 MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000

@@ -10,7 +10,7 @@ from keepstep.transparent.census.inventory import LibraryInventory
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.snapshot import Heap
-from keepstep.transparent.snapshot.compiler import count_compilations
+from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
 
 FULL_PASSES = frozenset({1, 2, 4, 16})  # commit points after the baseline; most state starts to change early
 SLICE_S = 0.0001  # per step, plus a share of the segment, so that a full pass follows a long evaluation

@@ -26,12 +26,12 @@ from keepstep.transparent.changes.report import ChangeReport
 from keepstep.transparent.changes.sources import SourceEdit, instruction_at
 from keepstep.transparent.changes.storages import StorageVersions
 from keepstep.transparent.changes.versions import HeapVersions
-from keepstep.transparent.collectives.results import ResultRenaming
+from keepstep.transparent.collectives.operations.results import ResultRenaming
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
-from keepstep.transparent.snapshot.comparison import paths
-from keepstep.transparent.snapshot.image import Image, decode, encode, without_data, without_roots
-from keepstep.transparent.snapshot.stack import Stack, site_of
+from keepstep.transparent.snapshot.images.comparison import paths
+from keepstep.transparent.snapshot.images.image import Image, decode, encode, without_data, without_roots
+from keepstep.transparent.snapshot.interpreter.stack import Stack, site_of
 from keepstep.transparent.tensors.optimizers import family_of
 from keepstep.transparent.tensors.pages import StorageRow
 

@@ -26,8 +26,8 @@ from keepstep.transparent.changes.versions import (
     is_script_root,
     node_of,
 )
-from keepstep.transparent.snapshot.image import Image, without_roots
-from keepstep.transparent.snapshot.nodes import (
+from keepstep.transparent.snapshot.images.image import Image, without_roots
+from keepstep.transparent.snapshot.images.nodes import (
     MAPPINGS,
     SCOPES,
     HeapNode,
@@ -37,7 +37,7 @@ from keepstep.transparent.snapshot.nodes import (
     links,
     with_edges,
 )
-from keepstep.transparent.snapshot.pools import dumps
+from keepstep.transparent.snapshot.large_data.pools import dumps
 
 _PARAMS, _RATE, _INITIAL_RATE = ("key", "params"), ("key", "lr"), ("key", "initial_lr")
 _POSITION, _ITERABLE = ("part", 0), ("part", 4)  # of a pickled iterator

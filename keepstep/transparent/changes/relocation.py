@@ -10,11 +10,11 @@ from types import CodeType
 from typing import Any
 
 from keepstep.transparent.changes.sources import SourceEdit, instruction_at, interface_of
-from keepstep.transparent.snapshot.compiler import rename_functions
-from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import HeapNode, Table, is_inline
-from keepstep.transparent.snapshot.pages import pack_code, unpack
-from keepstep.transparent.snapshot.process import BOOKKEEPING
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, is_inline
+from keepstep.transparent.snapshot.images.pages import pack_code, unpack
+from keepstep.transparent.snapshot.interpreter.compiler import rename_functions
+from keepstep.transparent.snapshot.interpreter.process import BOOKKEEPING
 
 #: Ends the name of a function or generator that the new code does not fit. No such node may be restored.
 OUTDATED = " (outdated)"

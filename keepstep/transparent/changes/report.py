@@ -9,9 +9,9 @@ from typing import Any
 from keepstep.inputs.secret_values import conceal
 from keepstep.transparent.changes.storages import shape_of
 from keepstep.transparent.changes.versions import ABSENT, node_of
-from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import HeapNode
-from keepstep.transparent.snapshot.pools import loads
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import HeapNode
+from keepstep.transparent.snapshot.large_data.pools import loads
 
 _MAX_VALUE_CHARS = 120
 _NOT_SET = "not set"

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from keepstep.transparent.snapshot.nodes import HeapNode, Table, edges, links
+from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, edges, links
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.slots import StorageFlag
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.storages import StorageVersions, storage_of
-from keepstep.transparent.snapshot.comparison import ADOPTED, alike, essence_of, format_path
-from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, edges, has_address, is_member
-from keepstep.transparent.snapshot.pages import pack, unpack
-from keepstep.transparent.snapshot.pools import loads
+from keepstep.transparent.snapshot.images.comparison import ADOPTED, alike, essence_of, format_path
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, edges, has_address, is_member
+from keepstep.transparent.snapshot.images.pages import pack, unpack
+from keepstep.transparent.snapshot.large_data.pools import loads
 
 #: Stands for a child that a node does not have.
 ABSENT: Any = object()

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from keepstep.transparent.snapshot.builder import adoptions
-from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import BOXES
 from keepstep.transparent.snapshot.modules import class_location, find
-from keepstep.transparent.snapshot.nodes import BOXES
 
 
 def held_libraries(images: Iterable[Image]) -> set[str]:

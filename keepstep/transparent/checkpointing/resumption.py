@@ -30,7 +30,7 @@ from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
-from keepstep.transparent.snapshot.image import without_data
+from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.transparent.collectives.direct import DirectWork
+from keepstep.transparent.collectives.connections.direct import DirectWork
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
-from keepstep.transparent.collectives.scratch import copy_all
-from keepstep.transparent.collectives.work import PendingWork
+from keepstep.transparent.collectives.operations.scratch import copy_all
+from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.groups.work import DoneWork
 

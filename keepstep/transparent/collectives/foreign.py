@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 _REASON = "the script communicates through {name}, which a recovery cannot reconnect. Use NCCL's collectives instead."
 # By module: its name for users, and the functions or methods that set up connections.

@@ -16,17 +16,22 @@ from torch._subclasses.fake_tensor import FakeTensor
 from keepstep.errors import UsageError
 from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.agreement import Agreement
-from keepstep.transparent.collectives.calls import MESSAGES, CollectiveCall, is_replayable, tensors_in
-from keepstep.transparent.collectives.direct import DirectOperations, DirectWork
-from keepstep.transparent.collectives.dispatcher import Dispatcher
+from keepstep.transparent.collectives.connections.agreement import Agreement
+from keepstep.transparent.collectives.connections.direct import DirectOperations, DirectWork
+from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
+from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup, Mode, RawCall
-from keepstep.transparent.collectives.link import GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog, LoggedCollective
-from keepstep.transparent.collectives.results import Key, WarmupResultCache
-from keepstep.transparent.collectives.routing import Router
-from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
-from keepstep.transparent.collectives.work import PendingWork
+from keepstep.transparent.collectives.operations.calls import (
+    MESSAGES,
+    CollectiveCall,
+    is_replayable,
+    tensors_in,
+)
+from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
+from keepstep.transparent.collectives.operations.results import Key, WarmupResultCache
+from keepstep.transparent.collectives.operations.routing import Router
+from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all, copy_all
+from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.problems import Problem
 from keepstep.worker.groups import fake_collectives
 from keepstep.worker.groups.barriers import BARRIER_TAG

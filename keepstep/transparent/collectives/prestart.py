@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 import sys
 
-from keepstep.transparent.collectives.log import CollectiveLog
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.wire.messages import PrestartSuccessor
 from keepstep.worker.session.session import Session
 

@@ -21,15 +21,23 @@ from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, must_restart
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
 from keepstep.transparent.collectives import channels, objects
-from keepstep.transparent.collectives.agreement import Agreement, agree
-from keepstep.transparent.collectives.alignment import (
+from keepstep.transparent.collectives.async_saves.saves import AsyncSaves
+from keepstep.transparent.collectives.connections.agreement import Agreement, agree
+from keepstep.transparent.collectives.connections.alignment import (
     AlignmentCheck,
     declare_misaligned,
     was_found_misaligned,
 )
+from keepstep.transparent.collectives.connections.direct import DirectWork
+from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
+from keepstep.transparent.collectives.connections.link import LINK_ERRORS, GenerationGroups
+from keepstep.transparent.collectives.connections.timeouts import (
+    COMMIT_BARRIER,
+    NEW_GROUP,
+    TimeoutClock,
+    Wait,
+)
 from keepstep.transparent.collectives.ddp import Reducers
-from keepstep.transparent.collectives.direct import DirectWork
-from keepstep.transparent.collectives.dispatcher import Dispatcher
 from keepstep.transparent.collectives.groups import (
     GroupSpec,
     GroupTable,
@@ -39,14 +47,11 @@ from keepstep.transparent.collectives.groups import (
     replace_backends,
 )
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
-from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
-from keepstep.transparent.collectives.log import FULL, CollectiveLog
+from keepstep.transparent.collectives.operations.log import FULL, CollectiveLog
+from keepstep.transparent.collectives.operations.results import ResultRenaming, WarmupResultCache
+from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.prestart import PrestartRequest
-from keepstep.transparent.collectives.results import ResultRenaming, WarmupResultCache
-from keepstep.transparent.collectives.saves import AsyncSaves
 from keepstep.transparent.collectives.store import ScriptStore
-from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
-from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label

@@ -10,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.core.timeouts import MAX_TIMEOUT_S
-from keepstep.transparent.collectives.results import WarmupResultCache
+from keepstep.transparent.collectives.operations.results import WarmupResultCache
 from keepstep.worker.groups.store import AgentStore
 
 _PREFIX = "script/"

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import torch
 
 from keepstep.transparent.snapshot import Difference, Image, compare
-from keepstep.transparent.snapshot.comparison import Pair, alike, difference_at, pairs
-from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, is_inline, links
-from keepstep.transparent.snapshot.pools import Content, loads, page_data
+from keepstep.transparent.snapshot.images.comparison import Pair, alike, difference_at, pairs
+from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, is_inline, links
+from keepstep.transparent.snapshot.large_data.pools import Content, loads, page_data
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import slot_of_region
 from keepstep.transparent.tensors.rebuild import MIRRORED

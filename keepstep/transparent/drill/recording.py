@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent.collectives.issuer import Tap
-from keepstep.transparent.collectives.scratch import copy_all
+from keepstep.transparent.collectives.operations.scratch import copy_all
 from keepstep.transparent.drill.room import mebibytes
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums

@@ -15,7 +15,7 @@ from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.recording import CollectiveRecorder
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
-from keepstep.transparent.snapshot.nodes import SCOPES
+from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.session import Session

@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -34,7 +35,6 @@ from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
-from keepstep.worker.process.patches import Patches
 
 # Caches and locks do not depend on how often they are written, and trackers continue their own files.
 _IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents")

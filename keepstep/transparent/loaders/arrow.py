@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.snapshot.modules import load, type_name
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule, ruled_base
-from keepstep.worker.process.patches import Patches
 
 _CALL = "_keepstep_call"  # a reader's attribute: its source, the source's position, and the other arguments
 _FILE_READER = "pyarrow.ipc.RecordBatchFileReader"

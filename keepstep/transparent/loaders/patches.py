@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.loaders import arrow, mosaic, streams
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
@@ -18,7 +19,6 @@ from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRu
 from keepstep.transparent.loaders.shared_values import SharedValue, SharedValueRule
 from keepstep.transparent.loaders.worker import is_known_loop
 from keepstep.transparent.snapshot import register_rule
-from keepstep.worker.process.patches import Patches
 
 ITERATORS = frozenset(
     {

@@ -16,9 +16,9 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from keepstep.patching.patches import Handler, Patches
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
-from keepstep.worker.process.patches import Handler, Patches
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
 _OPENER_POSITIONS = {"open": 6, "FileIO": 2}  # after the first argument

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
@@ -21,7 +22,6 @@ from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import SetupRecorder
 from keepstep.transparent.sandbox.view import View
-from keepstep.worker.process.patches import Patches
 
 MECHANISMS = ("auto", "overlay", "redirect")
 

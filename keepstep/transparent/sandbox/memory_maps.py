@@ -9,10 +9,10 @@ import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import View
-from keepstep.worker.process.patches import Patches
 
 MAX_COPIED_BYTES = 64 << 20
 _MAP_FIXED = 0x10

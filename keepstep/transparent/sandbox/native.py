@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox.view import View
-from keepstep.worker.process.patches import Patches
 
 _READ = os.O_RDONLY
 _UPDATE = os.O_RDWR | os.O_CREAT

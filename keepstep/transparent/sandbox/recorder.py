@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import kernel, native
 from keepstep.transparent.sandbox.history import (
     ANY_FILE,
@@ -27,7 +28,6 @@ from keepstep.transparent.sandbox.history import (
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
 from keepstep.worker.process import mode
-from keepstep.worker.process.patches import Patches
 
 MAX_SCANNED_ENTRIES = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200  # of files that exist, and of those that do not

@@ -1,8 +1,8 @@
 """Snapshots of a rank's Python stack and heap: capture, encoding, comparison and restore."""
 
-from keepstep.transparent.snapshot.comparison import Difference, compare, differences
 from keepstep.transparent.snapshot.heap import Heap
-from keepstep.transparent.snapshot.image import Image, Snapshot, decode
+from keepstep.transparent.snapshot.images.comparison import Difference, compare, differences
+from keepstep.transparent.snapshot.images.image import Image, Snapshot, decode
 from keepstep.transparent.snapshot.modules import is_user_module
 from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, register_rule
 from keepstep.transparent.snapshot.storages import StorageStore

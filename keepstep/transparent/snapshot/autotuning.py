@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 _REASON = "{who} chooses kernels by timing, so those of a replacement may round differently. {fix}"
 _CUDNN = _REASON.format(who="cuDNN", fix="Set torch.backends.cudnn.benchmark = False")

@@ -15,12 +15,12 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.snapshot.comparison import ADOPTED, Pair, alike, pairs, paths, routes
-from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.images.comparison import ADOPTED, Pair, alike, pairs, paths, routes
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.nodes import HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.sharing import share_values
 
 _SHARED = ("local", "class", "code")  # one of this process's objects may stand for several of these

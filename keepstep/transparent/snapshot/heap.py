@@ -19,10 +19,9 @@ from keepstep.transparent import cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
-from keepstep.transparent.snapshot import standard_rules
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
-from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
-from keepstep.transparent.snapshot.image import (
+from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
+from keepstep.transparent.snapshot.images.image import (
     VERSION,
     Image,
     Snapshot,
@@ -31,17 +30,18 @@ from keepstep.transparent.snapshot.image import (
     in_version_of,
     without_roots,
 )
+from keepstep.transparent.snapshot.images.nodes import links
+from keepstep.transparent.snapshot.images.origins import assign_origins
+from keepstep.transparent.snapshot.images.pages import HEADER, ORIGINS, pack
+from keepstep.transparent.snapshot.interpreter.process import BOOKKEEPING, ProcessState
+from keepstep.transparent.snapshot.interpreter.stack import Stack
+from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.referents import write_held
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
-from keepstep.transparent.snapshot.nodes import links
-from keepstep.transparent.snapshot.origins import assign_origins
-from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
-from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
 from keepstep.transparent.snapshot.rules import rule_for
-from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
-from keepstep.transparent.snapshot.threads import HelperThreads
+from keepstep.transparent.snapshot.type_rules import standard_rules
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 standard_rules.register()

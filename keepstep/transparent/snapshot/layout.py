@@ -15,8 +15,8 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.modules import namespace_of, per_class, type_name
-from keepstep.transparent.snapshot.nodes import is_inline
 
 _SCALAR_BASES: dict[type, Any] = {
     str: str.__str__,

@@ -14,9 +14,9 @@ from itertools import chain
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
+from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, is_inline
+from keepstep.transparent.snapshot.images.pages import is_interned, pack
 from keepstep.transparent.snapshot.kinds.base import Scope
-from keepstep.transparent.snapshot.nodes import HeapNode, Table, is_inline
-from keepstep.transparent.snapshot.pages import is_interned, pack
 
 _SHAREABLE = frozenset({str, bytes, tuple})
 # The children of other kinds are made for each description, so their addresses mean nothing.

@@ -15,7 +15,8 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.bulk import LARGE, Bulk
+from keepstep.transparent.snapshot.images.nodes import HeapNode, split_children
+from keepstep.transparent.snapshot.images.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -26,9 +27,8 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
 from keepstep.transparent.snapshot.kinds.referents import ReferentCheck, with_held
+from keepstep.transparent.snapshot.large_data.bulk import LARGE, Bulk
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
-from keepstep.transparent.snapshot.nodes import HeapNode, split_children
-from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore

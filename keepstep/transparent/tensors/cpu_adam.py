@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 # The betas, the first and last of the consecutive steps with them, and the latest step with several calls, or 0.
 # Older versions of DeepSpeed use `pow` for such a further call too.

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.jit._builtins import _find_builtin, _register_builtin
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 _OPERATORS = "setitem iadd isub imul itruediv ifloordiv imod ipow iand ior ixor ilshift irshift"
 # These change how a tensor views its storage, or its flags, and leave the bytes alone.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from torch import Tensor, UntypedStorage
 
-from keepstep.transparent.snapshot.page_guards import MemorySpan, PageGuards
+from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.pages import PAGE_BYTES, StorageRow

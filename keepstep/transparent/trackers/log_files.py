@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import compress, repeat
 from typing import Any
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 
 class LogFiles:

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Protocol
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.trackers.log_files import LogFiles
 from keepstep.transparent.trackers.tensorboard import TensorBoard
 from keepstep.transparent.trackers.wandb_runs import WandbRuns
-from keepstep.worker.process.patches import Patches
 
 
 class _Tracker(Protocol):

@@ -15,9 +15,9 @@ import weakref
 from collections.abc import Hashable, Iterator
 from typing import Any
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
-from keepstep.worker.process.patches import Patches
 
 _HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
 

@@ -15,10 +15,10 @@ import sys
 import time
 from typing import Any
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.trackers import wandb_log
-from keepstep.worker.process.patches import Patches
 
 # How long a row may stay in the service: until the log is flushed, or until it is uploaded.
 OFFLINE_WINDOW_S, ONLINE_WINDOW_S = 5.0, 60.0

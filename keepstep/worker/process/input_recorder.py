@@ -19,8 +19,8 @@ from typing import Any
 from keepstep.core.state.launch import RECORD_INPUTS_VARIABLE
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.secret_values import conceal
+from keepstep.patching.patches import Patches
 from keepstep.worker.process import setup_inputs
-from keepstep.worker.process.patches import Patches
 from keepstep.worker.process.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
 
 MAX_FILES = 1000

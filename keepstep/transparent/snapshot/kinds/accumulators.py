@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
+from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -16,7 +17,6 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
-from keepstep.transparent.snapshot.nodes import HeapNode
 
 
 def _handle_class() -> Any:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.bulk import LARGE, Tracked
+from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -22,8 +22,8 @@ from keepstep.transparent.snapshot.kinds.base import (
 from keepstep.transparent.snapshot.kinds.containers import describe_columns, restore_columns
 from keepstep.transparent.snapshot.kinds.mappings import is_from_setup
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
+from keepstep.transparent.snapshot.large_data.bulk import LARGE, Tracked
 from keepstep.transparent.snapshot.modules import load, type_name
-from keepstep.transparent.snapshot.nodes import HeapNode
 
 _MAX_INLINE_BYTES = 4 << 10
 _MAX_COPIED_FOREIGN_BYTES = 16 << 20

@@ -8,10 +8,10 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from keepstep.transparent.snapshot.bulk import Bulk
-from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import HeapNode
+from keepstep.transparent.snapshot.large_data.bulk import Bulk
 from keepstep.transparent.snapshot.modules import is_user_namespace, type_name
-from keepstep.transparent.snapshot.nodes import HeapNode
 from keepstep.transparent.snapshot.storages import StorageStore
 
 

@@ -21,9 +21,9 @@ from keepstep.transparent.snapshot.kinds import (
 )
 from keepstep.transparent.snapshot.kinds.base import Marker, ObjectKind, Scope
 from keepstep.transparent.snapshot.kinds.referents import has_hidden_items, is_autograd_node
+from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, UnpoolableError
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import per_class, type_name
-from keepstep.transparent.snapshot.pools import Content, ItemPool, UnpoolableError
 from keepstep.transparent.snapshot.rules import rule_for
 
 _MAX_POOLED_TENSOR_BYTES = 1 << 20
@@ -145,7 +145,7 @@ def kind_of(cls: Any) -> ObjectKind:
     ):
         if derives_from(prefix):
             return KINDS[kind]
-    if derives_from("keepstep.worker.process.patches.StandIn."):
+    if derives_from("keepstep.patching.patches.StandIn."):
         return STAND_INS
     if derives_from("builtins.memoryview.", "mmap.mmap."):
         return _MAPPINGS

@@ -10,8 +10,8 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot.bulk import FULL_CHECKS, LARGE, Column, Tracked
-from keepstep.transparent.snapshot.image import DIGEST_BYTES
+from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
+from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -23,9 +23,9 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
+from keepstep.transparent.snapshot.large_data.bulk import FULL_CHECKS, LARGE, Column, Tracked
+from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, PickledChunk, loads, page_data
 from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
-from keepstep.transparent.snapshot.nodes import HeapNode, is_inline
-from keepstep.transparent.snapshot.pools import Content, ItemPool, PickledChunk, loads, page_data
 
 
 def _layout(cls: type) -> InstanceLayout:

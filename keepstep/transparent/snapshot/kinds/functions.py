@@ -8,6 +8,8 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.images.nodes import HeapNode
+from keepstep.transparent.snapshot.images.pages import pack_code, unpack
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -18,8 +20,6 @@ from keepstep.transparent.snapshot.kinds.base import (
     process_local,
 )
 from keepstep.transparent.snapshot.modules import find, load, module_of
-from keepstep.transparent.snapshot.nodes import HeapNode
-from keepstep.transparent.snapshot.pages import pack_code, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError
 
 # The closures of these packages hold the process's machinery, and none of the script's state.

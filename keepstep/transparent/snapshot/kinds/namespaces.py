@@ -12,6 +12,7 @@ from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, Modu
 from typing import Any
 
 from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -31,7 +32,6 @@ from keepstep.transparent.snapshot.modules import (
     module_of,
     namespace_of,
 )
-from keepstep.transparent.snapshot.nodes import HeapNode
 
 _CLASS = "class "
 # The interpreter's own names, and the globals that torch.compile adds to the modules of compiled functions.

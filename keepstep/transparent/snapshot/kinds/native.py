@@ -28,6 +28,7 @@ from types import (
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -41,6 +42,7 @@ from keepstep.transparent.snapshot.kinds.base import (
 from keepstep.transparent.snapshot.kinds.containers import describe_single
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.kinds.referents import plain_fields
+from keepstep.transparent.snapshot.large_data.pools import Content, dumps, loads
 from keepstep.transparent.snapshot.modules import (
     class_location,
     find,
@@ -49,8 +51,6 @@ from keepstep.transparent.snapshot.modules import (
     namespace_of,
     type_name,
 )
-from keepstep.transparent.snapshot.nodes import HeapNode, is_inline
-from keepstep.transparent.snapshot.pools import Content, dumps, loads
 from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, rule_for
 
 _MAX_REDUCED_BYTES = 64 << 10

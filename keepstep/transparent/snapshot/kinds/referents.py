@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.base import Description, Validity
 from keepstep.transparent.snapshot.layout import read_slot
 from keepstep.transparent.snapshot.modules import (
@@ -41,7 +42,6 @@ from keepstep.transparent.snapshot.modules import (
     per_class,
     type_name,
 )
-from keepstep.transparent.snapshot.nodes import is_inline
 from keepstep.transparent.snapshot.rules import rule_for, ruled_base
 
 #: In `LEFT_OUT`, this stands for everything that the description does not have.
@@ -89,7 +89,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         "the description has the bytes, and a replacement has memory of its own",
     ),
     "concurrent.futures._base.Future": {"_done_callbacks": "a finished future has called them"},
-    "keepstep.transparent.collectives.save_queue.SaveFuture": dict.fromkeys(
+    "keepstep.transparent.collectives.async_saves.save_queue.SaveFuture": dict.fromkeys(
         ("_condition", "_waiters", "_result", "_exception"), _REBUILT
     ),
     "_io.FileIO": {"name": "the description has the path"},

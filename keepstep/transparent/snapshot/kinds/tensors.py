@@ -11,6 +11,7 @@ from itertools import repeat
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import CaptureContext, Description, ObjectKind, RestoreContext
 from keepstep.transparent.snapshot.kinds.graphs import (
     TOO_LARGE,
@@ -19,7 +20,6 @@ from keepstep.transparent.snapshot.kinds.graphs import (
     with_lost_graph,
 )
 from keepstep.transparent.snapshot.modules import type_name
-from keepstep.transparent.snapshot.nodes import HeapNode
 from keepstep.transparent.snapshot.rules import UncopyableError
 from keepstep.transparent.snapshot.storages import StorageStore
 

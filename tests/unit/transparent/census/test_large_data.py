@@ -8,16 +8,16 @@ import numpy
 import pytest
 import torch
 
-from keepstep.transparent.snapshot import page_guards
 from keepstep.transparent.snapshot.kinds.classify import reduce_record
-from keepstep.transparent.snapshot.writes import RecordGuard
+from keepstep.transparent.snapshot.large_data import page_guards
+from keepstep.transparent.snapshot.large_data.writes import RecordGuard
 from keepstep.transparent.tensors.slots import Slots, StorageFlag
 from tests.unit.transparent.snapshot.running import PYTHONS, assert_restorable, record, restore, write_script
 
 WRITES = """
     import collections, dataclasses
     from keepstep.transparent.snapshot.kinds.classify import reduce_record
-    from keepstep.transparent.snapshot.writes import RecordGuard
+    from keepstep.transparent.snapshot.large_data.writes import RecordGuard
     class Plain:
         def __init__(self): self.x, self.ids = 1.5, [1]
     class Other: pass

@@ -7,7 +7,7 @@ import pytest
 
 from keepstep.transparent.drill.verdict import matters
 from keepstep.transparent.snapshot import Heap, compare, decode
-from keepstep.transparent.snapshot.process import ProcessState
+from keepstep.transparent.snapshot.interpreter.process import ProcessState
 from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import record, restore, write_script
 

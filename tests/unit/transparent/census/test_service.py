@@ -24,7 +24,7 @@ class Rank:
         monkeypatch.setattr(service, "SLICE_S", 1.0)
         # Other test modules, and any threads that they left running, are not part of this "script".
         monkeypatch.setattr(UserModules, "current", lambda self: {})
-        monkeypatch.setattr("keepstep.transparent.snapshot.threads._other_stacks", dict)
+        monkeypatch.setattr("keepstep.transparent.snapshot.interpreter.threads._other_stacks", dict)
         self.heap = Heap(InlineStorages())
         self.reports = []
         self.census = Census(self.heap, lambda *verdict: self.reports.append(verdict))

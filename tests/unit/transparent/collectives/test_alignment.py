@@ -6,7 +6,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.transparent.collectives import alignment, service
+from keepstep.transparent.collectives import service
+from keepstep.transparent.collectives.connections import alignment
 from tests.support.waiting import wait_until
 from tests.unit.transparent.collectives.cluster import Rank
 

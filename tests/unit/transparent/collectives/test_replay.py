@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.transparent.collectives import objects
-from keepstep.transparent.collectives.log import LIMIT_VARIABLE, SHARD_LIMIT_VARIABLE
+from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE, SHARD_LIMIT_VARIABLE
 from tests.unit.transparent.collectives.cluster import DEADLINE_S, Rank
 
 LIMIT = timedelta(seconds=DEADLINE_S)

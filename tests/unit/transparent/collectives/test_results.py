@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
 from torch.distributed.fsdp import fully_shard
 
-from keepstep.transparent.collectives import results as module
-from keepstep.transparent.collectives.results import WarmupResultCache
+from keepstep.transparent.collectives.operations import results as module
+from keepstep.transparent.collectives.operations.results import WarmupResultCache
 
 KIB = 1 << 10
 

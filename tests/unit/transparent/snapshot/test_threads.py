@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from keepstep.transparent.snapshot.threads import HelperThreads
+from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
 
 
 @pytest.mark.parametrize(("name", "is_problem"), [("prefetcher", True), ("keepstep-mirror", False)])

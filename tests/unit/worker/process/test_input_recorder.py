@@ -11,9 +11,9 @@ import pytest
 import torch
 import yaml
 
+from keepstep.patching.patches import Patches
 from keepstep.worker.process import input_recorder
 from keepstep.worker.process.input_recorder import InputRecorder
-from keepstep.worker.process.patches import Patches
 from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, conceal_arguments
 
 

@@ -1,6 +1,6 @@
 """Removing patches leaves those of other code in place."""
 
-from keepstep.worker.process.patches import Patches
+from keepstep.patching.patches import Patches
 
 
 def test_method_that_the_script_has_wrapped_stays_wrapped():

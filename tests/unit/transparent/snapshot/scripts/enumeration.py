@@ -15,8 +15,8 @@ import warnings
 from pathlib import Path
 
 from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.referents import unaccounted
-from keepstep.transparent.snapshot.nodes import is_inline
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.walker import HeapWalker
 from tests.unit.transparent.snapshot import specimens

@@ -21,11 +21,12 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot import cuda_rules, files, library_rules
-from keepstep.transparent.snapshot.caches import CachedFunctions
+from keepstep.transparent.snapshot import library_rules
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.type_rules import cuda_rules, files
+from keepstep.transparent.snapshot.type_rules.caches import CachedFunctions
 
 _DIALECT = (
     "delimiter",

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from keepstep.transparent.collectives.scratch import Shape, shape_of, total_bytes
+from keepstep.transparent.collectives.operations.scratch import Shape, shape_of, total_bytes
 from keepstep.wire.flight_recorder import CODES, GroupRecorder
 
 # Larger all-gathers are repeated instead: their inputs are smaller than their results.

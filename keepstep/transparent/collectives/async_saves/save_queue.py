@@ -18,13 +18,13 @@ import torch
 import torch.distributed as dist
 
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.calls import tensors_in
+from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
-from keepstep.transparent.collectives.link import GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog
+from keepstep.transparent.collectives.operations.calls import tensors_in
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.transparent.journal import interception
-from keepstep.transparent.snapshot import threads
+from keepstep.transparent.snapshot.interpreter import threads
 from keepstep.worker.groups.store import StoreAborted
 from keepstep.worker.groups.work import DoneWork
 from keepstep.worker.tensors.buffers import memory_of

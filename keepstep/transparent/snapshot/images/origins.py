@@ -9,9 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections import deque
 
-from keepstep.transparent.snapshot.comparison import ADOPTED
-from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import edges, is_member
+from keepstep.transparent.snapshot.images.comparison import ADOPTED
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import edges, is_member
 
 
 def assign_origins(image: Image) -> dict[int, bytes]:

@@ -25,11 +25,11 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.snapshot.bulk import LARGE
+from keepstep.transparent.snapshot.interpreter.liveness import ANY, live_names
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
+from keepstep.transparent.snapshot.large_data.bulk import LARGE
 from keepstep.transparent.snapshot.layout import InstanceLayout, layout_of
-from keepstep.transparent.snapshot.liveness import ANY, live_names
 from keepstep.transparent.snapshot.modules import namespace_of
 
 _MAX_OUTPUT_FIELDS = 64

@@ -10,9 +10,9 @@ from typing import Any
 
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.calls import MESSAGES
-from keepstep.transparent.collectives.link import GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog, LoggedCollective
+from keepstep.transparent.collectives.connections.link import GenerationGroups
+from keepstep.transparent.collectives.operations.calls import MESSAGES
+from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.timeouts import timeout_s
 

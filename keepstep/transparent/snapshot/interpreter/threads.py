@@ -18,9 +18,9 @@ from typing import Any
 
 from keepstep.transparent import cpython, sandbox
 from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import is_user_namespace
-from keepstep.transparent.snapshot.stack import Stack
 
 _PREFIX, _SOURCE = "thread ", "<waits for>"
 _WAITS = (queue.Queue.get.__code__, threading.Event.wait.__code__)

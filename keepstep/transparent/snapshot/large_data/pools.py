@@ -15,9 +15,9 @@ from itertools import islice
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.image import DIGEST_BYTES
-from keepstep.transparent.snapshot.pages import DATA
-from keepstep.transparent.snapshot.writes import RecordGuard, UnguardableError
+from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
+from keepstep.transparent.snapshot.images.pages import DATA
+from keepstep.transparent.snapshot.large_data.writes import RecordGuard, UnguardableError
 
 #: Returns what `reducer_override` would, or raises UnpoolableError.
 Reducer = Callable[[Any], Any]

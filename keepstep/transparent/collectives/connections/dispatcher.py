@@ -23,13 +23,13 @@ from torch import Tensor
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.agreement import was_received
-from keepstep.transparent.collectives.buckets import BucketResult
-from keepstep.transparent.collectives.calls import MESSAGES
-from keepstep.transparent.collectives.completion import DeviceWatcher, HostWatcher
-from keepstep.transparent.collectives.link import GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog, Finished, LoggedCollective
-from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
+from keepstep.transparent.collectives.connections.agreement import was_received
+from keepstep.transparent.collectives.connections.completion import DeviceWatcher, HostWatcher
+from keepstep.transparent.collectives.connections.link import GenerationGroups
+from keepstep.transparent.collectives.operations.buckets import BucketResult
+from keepstep.transparent.collectives.operations.calls import MESSAGES
+from keepstep.transparent.collectives.operations.log import CollectiveLog, Finished, LoggedCollective
+from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.problems import Problem
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import NcclFabric

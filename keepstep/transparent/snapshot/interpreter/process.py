@@ -8,11 +8,11 @@ import random
 import sys
 from typing import Any
 
-from keepstep.transparent.snapshot.compiler import CompilerState
-from keepstep.transparent.snapshot.cuda_rules import graph_captures
+from keepstep.transparent.snapshot.interpreter.compiler import CompilerState
+from keepstep.transparent.snapshot.interpreter.settings import NativeSettings
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
-from keepstep.transparent.snapshot.settings import NativeSettings
+from keepstep.transparent.snapshot.type_rules.cuda_rules import graph_captures
 
 #: The name of the scope whose values are restored, but need not stay equal: Keepstep's own work changes them.
 BOOKKEEPING = "keepstep.bookkeeping"

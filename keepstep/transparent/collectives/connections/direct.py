@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from keepstep.transparent.collectives.link import GenerationGroups
+from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S
 from keepstep.worker.groups.work import completed_future

@@ -14,9 +14,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.connections.link import GenerationGroups, poll_scale
 from keepstep.transparent.collectives.groups import GroupTable
-from keepstep.transparent.collectives.link import GenerationGroups, poll_scale
-from keepstep.transparent.collectives.log import CollectiveLog
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 
 FIRST_CHECK_S, MAX_INTERVAL_S = 1.0, 10.0
 _MISALIGNED = "misaligned"

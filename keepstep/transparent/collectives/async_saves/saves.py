@@ -17,16 +17,16 @@ from typing import Any
 
 import torch.distributed as dist
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.async_saves.save_queue import SaveFuture, SaveQueue, pack
+from keepstep.transparent.collectives.connections.link import LINK_ERRORS, GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
-from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog
-from keepstep.transparent.collectives.save_queue import SaveFuture, SaveQueue, pack
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.snapshot.rules import UncopyableError
-from keepstep.worker.process.patches import Patches
 from keepstep.worker.session.session import Session
 
 _PACKAGE = "torch.distributed.checkpoint"

@@ -16,8 +16,8 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.calls import CollectiveCall
 from keepstep.transparent.collectives.groups import GroupSpec
+from keepstep.transparent.collectives.operations.calls import CollectiveCall
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup

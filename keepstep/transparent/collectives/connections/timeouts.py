@@ -12,11 +12,11 @@ import time
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from keepstep.transparent.collectives.calls import MESSAGES
-from keepstep.transparent.collectives.direct import DirectOperations
+from keepstep.transparent.collectives.connections.direct import DirectOperations
+from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable
-from keepstep.transparent.collectives.link import GenerationGroups
-from keepstep.transparent.collectives.log import CollectiveLog
+from keepstep.transparent.collectives.operations.calls import MESSAGES
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.wire.shared_memory import WorkerSegment
 
 COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"

@@ -21,10 +21,10 @@ import torch
 from keepstep.inputs.host_memory import read_host_memory
 from keepstep.inputs.quantities import QuantityError, size_bytes
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.buckets import BucketResult
-from keepstep.transparent.collectives.calls import CollectiveCall
-from keepstep.transparent.collectives.scratch import BufferPool, Scratch
-from keepstep.transparent.collectives.work import PendingWork
+from keepstep.transparent.collectives.operations.buckets import BucketResult
+from keepstep.transparent.collectives.operations.calls import CollectiveCall
+from keepstep.transparent.collectives.operations.scratch import BufferPool, Scratch
+from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.problems import Problem
 
 SHARD_LIMIT_VARIABLE, LIMIT_VARIABLE = "KEEPSTEP_SHARD_LOG_BYTES", "KEEPSTEP_LOG_BYTES"

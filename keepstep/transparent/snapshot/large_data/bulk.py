@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.pools import (
+from keepstep.transparent.snapshot.large_data.pools import (
     Content,
     ItemPool,
     PickledChunk,

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.transparent.collectives.calls import MESSAGES, CollectiveCall
-from keepstep.transparent.collectives.log import CollectiveLog
+from keepstep.transparent.collectives.operations.calls import MESSAGES, CollectiveCall
+from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.worker.tensors.device_budget import budget_of
 
 MAX_LOGGED_BYTES = 1 << 20  # of a collective other than one of DDP's buckets

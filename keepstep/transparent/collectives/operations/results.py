@@ -24,7 +24,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
-from keepstep.transparent.collectives.log import LIMIT_VARIABLE
+from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.heap import tracked_objects

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.snapshot.nodes import HeapNode, Table, links
-from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
+from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
+from keepstep.transparent.snapshot.images.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
 
 DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import (
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import (
     BOXES,
     SCOPES,
     HeapNode,
@@ -17,7 +17,7 @@ from keepstep.transparent.snapshot.nodes import (
     is_address,
     is_member,
 )
-from keepstep.transparent.snapshot.pages import pack
+from keepstep.transparent.snapshot.images.pages import pack
 
 #: The labels of adopted globals among the roots start with this.
 ADOPTED = "adopted "

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from types import CodeType
 from typing import Any
 
+from keepstep.transparent.snapshot.images.pages import pack, unpack
 from keepstep.transparent.snapshot.modules import load
-from keepstep.transparent.snapshot.pages import pack, unpack
 
 #: A function's name, its first line, a hash of its file, and its position among the closures that share these.
 FunctionKey = tuple[str, int, str, int]

@@ -1,0 +1,1 @@
+"""Single collectives and the log that keeps them for a replay. Start with `log`."""
