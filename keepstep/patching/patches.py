@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import _io
 import functools
-import importlib.util
 import inspect
 import mmap
 import pkgutil
 import sys
-from collections.abc import Callable, Mapping
-from importlib.machinery import ModuleSpec
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import Any
+
+from keepstep.patching.imports import ImportCallback, cancel, when_imported
 
 #: Called with the original function, followed by the caller's arguments.
 Handler = Callable[..., Any]
 
 # Never freed: torch.compile recognizes built-in functions by ids that it has noted at some time.
 _stand_ins: list[StandIn] = []
+_ABSENT = object()
 
 
 class StandIn:
@@ -72,9 +73,16 @@ class Patches:
 
     Args:
         removed_in_child: Makes `remove` apply to forked children too. Each calls it once it has noticed.
+        on_error: If given, it gets the exceptions of handlers, and the caller gets the original's result instead.
     """
 
-    def __init__(self, removed_in_child: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self,
+        removed_in_child: Callable[[], None] | None = None,
+        *,
+        on_error: Callable[[Exception], None] | None = None,
+    ) -> None:
+        self._on_error = on_error
         self._removed_in_child = removed_in_child
         self._removed = bytearray(1) if removed_in_child is None else mmap.mmap(-1, 1)
         self._wrappers: list[StandIn] = []
@@ -92,7 +100,7 @@ class Patches:
 
     def function(self, module: ModuleType, name: str, handler: Handler) -> None:
         """Replace a function or class of a module."""
-        wrapper = StandIn(getattr(module, name), handler, self, f"{module.__name__}:{name}")
+        wrapper = StandIn(getattr(module, name), self._guarded(handler), self, f"{module.__name__}:{name}")
         self._wrappers.append(wrapper)
         _stand_ins.append(wrapper)
         setattr(module, name, wrapper)
@@ -105,33 +113,67 @@ class Patches:
     def method(self, cls: type, name: str, handler: Handler) -> None:
         """Replace a method. Raises TypeError if the class is immutable."""
         original = getattr(cls, name)
+        handler = self._guarded(handler)
 
         def patched(*args: Any, **kwargs: Any) -> Any:
             return handler(original, *args, **kwargs) if self.active else original(*args, **kwargs)
 
-        own = vars(cls).get(name)
-        static = isinstance(inspect.getattr_static(cls, name), staticmethod)
-        replacement = staticmethod(patched) if static else patched
-        setattr(cls, name, replacement)
+        patched.__wrapped__ = original  # type: ignore[attr-defined]  # for `inspect.signature`
+        is_static = isinstance(inspect.getattr_static(cls, name), staticmethod)
+        self.assign(cls, name, staticmethod(patched) if is_static else patched)
+
+    def assign(self, owner: object, name: str, replacement: object) -> None:
+        """Set an attribute of a module or class. Unlike a handler, the replacement has no frame or guard around it."""
+        own = vars(owner).get(name, _ABSENT)
+        setattr(owner, name, replacement)
 
         def undo() -> None:
-            if vars(cls).get(name) is not replacement:  # a later patch, perhaps the script's, must stay
+            if vars(owner).get(name) is not replacement:  # a later patch, perhaps the script's, must stay
                 return
-            if own is None:
-                delattr(cls, name)
+            if own is _ABSENT:
+                delattr(owner, name)
             else:
-                setattr(cls, name, own)
+                setattr(owner, name, own)
 
         self._undo.append(undo)
 
-    def on_import(self, callbacks: Mapping[str, Callable[[ModuleType], None]]) -> None:
+    def assign_everywhere(self, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+        """Assign `replacement` wherever a loaded module has `original` under its own name.
+
+        Patching only the defining module would miss those that ran `from module import name` earlier, as
+        `torch.distributed.device_mesh` does for `init_process_group`.
+        """
+        for namespace in _module_namespaces():
+            if namespace.get(original.__name__) is original:
+                namespace[original.__name__] = replacement
+        self._undo.append(functools.partial(_rebind, {id(replacement): original}))
+
+    def on_import(self, callbacks: Mapping[str, ImportCallback]) -> None:
         """Call each callback with its module, now or as soon as the script has imported it."""
-        finder = _ImportWatcher(self, dict(callbacks))
-        sys.meta_path.insert(0, finder)
-        self._undo.append(lambda: sys.meta_path.remove(finder) if finder in sys.meta_path else None)
-        for name in callbacks:
-            if (module := sys.modules.get(name)) is not None:
-                finder.imported(name, module)
+
+        def call_if_active(callback: ImportCallback, module: ModuleType) -> None:
+            if self.active:
+                callback(module)
+
+        for name, callback in callbacks.items():
+            watch = functools.partial(call_if_active, callback)
+            self._undo.append(functools.partial(cancel, name, watch))
+            when_imported(name, watch)
+
+    def on_remove(self, undo: Callable[[], object]) -> None:
+        """Have `remove` undo a change that is no patch, such as a registration."""
+        self._undo.append(undo)
+
+    def report(self, error: Exception) -> None:
+        """Treat an exception outside the handlers like one of theirs. Without `on_error`, it is raised."""
+        if self._on_error is None:
+            raise error
+        self._on_error(error)
+
+    def _guarded(self, handler: Handler) -> Handler:
+        if self._on_error is None:
+            return handler
+        return functools.partial(_fall_back_on_error, self._on_error, handler)
 
     def remove(self) -> None:
         """Put the originals back."""
@@ -150,53 +192,47 @@ def _in_force(function: object) -> object:
     return function
 
 
-def _rebind(replacements: Mapping[int, object]) -> None:
+def _module_namespaces() -> Iterator[dict[str, Any]]:
     for module in list(sys.modules.values()):
         if issubclass(type(module), ModuleType):
-            namespace = ModuleType.__getattribute__(module, "__dict__")  # does not load a lazy module
-            if not replacements.keys().isdisjoint(map(id, list(namespace.values()))):
-                namespace.update(
-                    {
-                        key: replacements[id(old)]
-                        for key, old in list(namespace.items())
-                        if id(old) in replacements
-                    }
-                )
+            yield ModuleType.__getattribute__(module, "__dict__")  # does not load a lazy module
 
 
-class _ImportWatcher:
-    """A finder that lets the others find a module, and runs a callback after its code."""
+def _rebind(replacements: Mapping[int, object]) -> None:
+    for namespace in _module_namespaces():
+        if not replacements.keys().isdisjoint(map(id, list(namespace.values()))):
+            namespace.update(
+                {
+                    key: replacements[id(old)]
+                    for key, old in list(namespace.items())
+                    if id(old) in replacements
+                }
+            )
 
-    def __init__(self, patches: Patches, callbacks: dict[str, Callable[[ModuleType], None]]) -> None:
-        self._patches, self._callbacks = patches, callbacks
-        self._finding: set[str] = set()
 
-    def imported(self, name: str, module: ModuleType) -> None:
-        if self._patches.active and (callback := self._callbacks.pop(name, None)) is not None:
-            callback(module)
+def _fall_back_on_error(
+    on_error: Callable[[Exception], None], handler: Handler, original: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call `handler`. If it fails by itself, give the caller what the original gives, and never run that twice."""
+    results: list[Any] = []
+    errors: list[Exception] = []
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name not in self._callbacks or name in self._finding:
-            return None
-        self._finding.add(name)
+    def observed(*args: Any, **kwargs: Any) -> Any:
         try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._finding.discard(name)
-        if spec is not None and spec.loader is not None:
-            spec.loader = _NotifyingLoader(spec.loader, functools.partial(self.imported, name))  # type: ignore[assignment]
-        return spec
+            results[:] = [original(*args, **kwargs)]
+        except Exception as error:
+            errors.append(error)
+            raise
+        return results[0]
 
-
-class _NotifyingLoader:
-    def __init__(self, loader: Any, notify: Callable[[ModuleType], None]) -> None:
-        self._loader, self._notify = loader, notify
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: ModuleType) -> None:
-        if module.__spec__ is not None:
-            module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        self._notify(module)
+    try:
+        return handler(observed, *args, **kwargs)
+    except Exception as error:
+        if any(error is own for own in errors):
+            raise
+        # If the original raises too, the caller was at fault and the handler is not reported.
+        result = results[0] if results else original(*args, **kwargs)
+        on_error(error)
+        return result
+    finally:
+        errors.clear()  # their tracebacks lead back to this frame

@@ -9,22 +9,21 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
-import importlib.util
 import os
 import shutil
 import sys
-from collections.abc import Callable, Sequence
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
+from keepstep.patching.imports import when_imported
+from keepstep.patching.patches import Patches
 from keepstep.transparent import launch, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collector import collector_paused
+from keepstep.transparent.integrations import catalog
 from keepstep.worker.process import input_recorder, script_runner
-from keepstep.worker.process.patching import replace_function
 from keepstep.worker.session import rank_environment, spare_start
 
 _MAX_SHEBANG_BYTES = 256
@@ -32,54 +31,25 @@ _MAX_SHEBANG_BYTES = 256
 _script_ended: Callable[[bool], None] | None = None
 
 
-class _AfterImport:
-    """A finder that finds nothing itself, and calls `then` once the module `name` has been executed."""
-
-    def __init__(self, name: str, then: Callable[[], None]) -> None:
-        self._name = name
-        self._then = then
-        self._searching = False
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name != self._name or self._searching:
-            return None
-        self._searching = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._searching = False
-        if spec is None or spec.loader is None:
-            return spec
-        # Libraries also look for torch without importing it, so this finder stays until the module is executed.
-        loader, execute = spec.loader, spec.loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            del vars(loader)["exec_module"]
-            # These imports create little garbage, so one collection can replace hundreds.
-            collects = gc.isenabled()
-            with collector_paused():
-                execute(module)
-                if self in sys.meta_path:
-                    sys.meta_path.remove(self)
-                    self._then()
-                if collects:
-                    gc.collect()
-
-        vars(loader)["exec_module"] = exec_module
-        return spec
-
-
 def install() -> None:
     """Install the hooks once the script has imported torch, or now if it is already imported."""
+    catalog.watch()
     after_torch_import(_install_hooks)
 
 
 def after_torch_import(then: Callable[[], None]) -> None:
     """Call `then` once the script has imported torch, or now if it is already imported."""
-    if "torch" in sys.modules:
-        then()
-    else:
-        sys.meta_path.insert(0, _AfterImport("torch", then))
+    when_imported("torch", lambda torch: then(), context=_one_collection)
+
+
+@contextlib.contextmanager
+def _one_collection() -> Iterator[None]:
+    """Replace the hundreds of garbage collections during an import by one. Imports create little garbage."""
+    collects = gc.isenabled()
+    with collector_paused():
+        yield
+        if collects:
+            gc.collect()
 
 
 def _install_hooks() -> None:
@@ -115,7 +85,7 @@ def _run_unprotected(why: str) -> None:
             launch.report_unavailable(why)
         return original(*args, **kwargs)
 
-    replace_function(original, init_process_group)
+    Patches().assign_everywhere(original, init_process_group)
 
 
 def _on_script_end(succeeded: bool) -> None:
@@ -129,6 +99,7 @@ def run(command: Sequence[str]) -> None:
     """Run `[python, -u, ...]` in this process, in the role that the agent has given it."""
     role = os.environ.pop(BOOTSTRAP_VARIABLE)
     launch.begin(command, spare=role == "spare")
+    catalog.declare()
     if role == "spare":
         spare.start()
     elif role == "restart":

@@ -16,7 +16,7 @@ from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier,
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.errors import ProtectionError
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
-from keepstep.transparent.census import LIBRARY_STATE, Census
+from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from keepstep.transparent import bootstrap, launch, sandbox
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, of_error
+from keepstep.transparent.integrations import catalog
 from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 
@@ -53,7 +54,9 @@ def main() -> None:
         Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
     output.tolerate_full_disk()
     launch.begin(command)
+    catalog.declare()
     sandbox.enter()
+    catalog.watch()
     threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()
     rank_environment.guard_rank_variables(
         lambda: rank, on_other_device=functools.partial(_accept_device, reporter)

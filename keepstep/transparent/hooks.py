@@ -24,10 +24,12 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from keepstep.errors import ProtectionError
+from keepstep.patching.patches import Patches
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives import foreign
+from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.tensors import traits, zero
@@ -36,7 +38,6 @@ from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, n
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
-from keepstep.worker.process.patching import replace_function
 from keepstep.worker.process.self_test import NCCL_PART, TRANSPARENT_PART, SelfTestPart, why_self_test_fails
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
@@ -293,7 +294,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     if not sandbox.active():
         sandbox.record_start()
     hooks = _hooks = _Hooks(factory)
-    replace_function(c10d.init_process_group, hooks.wrap_init(c10d.init_process_group))
+    Patches().assign_everywhere(c10d.init_process_group, hooks.wrap_init(c10d.init_process_group))
     with_step_hooks = Optimizer.profile_hook_step
 
     def profile_hook_step(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -308,6 +309,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     foreign.install()
     autotuning.install()
     cuda_rules.count_graph_captures()
+    catalog.install()
 
 
 def script_ended(succeeded: bool) -> None:

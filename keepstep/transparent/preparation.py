@@ -108,8 +108,8 @@ class IdlePreparation:
 
 
 def _index_libraries() -> None:
-    from keepstep.transparent import census
+    from keepstep.transparent.census.service import prepare  # imports torch
 
-    census.prepare()
+    prepare()
     if gc.isenabled():
         gc.collect()  # the objects created so far would otherwise trigger a full collection in the warm-up

@@ -16,7 +16,7 @@ from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
 from keepstep.transparent import preparation, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
-from keepstep.transparent.census import Census
+from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.resumption import Resumption, reject_other_mode
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer

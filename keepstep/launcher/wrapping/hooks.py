@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
-import importlib.util
 import inspect
 import os
 import re
@@ -18,9 +17,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from importlib.machinery import ModuleSpec
 from pathlib import Path, PosixPath
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from keepstep.escaping import for_terminal
@@ -32,6 +30,8 @@ from keepstep.launcher.wrapping.context import (
     shell_exit_code,
     start_child,
 )
+from keepstep.patching.imports import when_imported
+from keepstep.patching.patches import Patches
 
 RANK_ENTRY = "keepstep.worker.session.rank_entry"
 MAX_SPAWN_ARGUMENT_BYTES = 64 << 10
@@ -54,38 +54,18 @@ class _UnsupportedLaunchError(Exception):
 def install() -> None:
     """Hook each function once its module is imported."""
     if CONTEXT_VARIABLE in os.environ:
-        sys.meta_path.insert(0, _HookOnImport())
+        for module, (name, handler) in _TORCH_HOOKS.items():
+            when_imported(module, functools.partial(_hook, name=name, handler=handler))
         _hook(subprocess.Popen, "__init__", _on_popen)
-
-
-class _HookOnImport:
-    def __init__(self) -> None:
-        self._searching: set[str] = set()
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name not in _TORCH_HOOKS or name in self._searching:
-            return None
-        self._searching.add(name)
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._searching.remove(name)
-        if spec is None or spec.loader is None:
-            return spec
-        loader, execute = spec.loader, spec.loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            del vars(loader)["exec_module"]
-            execute(module)
-            _hook(module, *_TORCH_HOOKS[name])
-
-        vars(loader)["exec_module"] = exec_module
-        return spec
 
 
 def _hook(owner: object, name: str, handler: Callable[..., Any]) -> None:
     """Call `handler` with the function's arguments by name. The function runs if that returns NotImplemented."""
-    original = getattr(owner, name)
+    original = getattr(owner, name, None)
+    if (
+        original is None
+    ):  # the ranks then start without Keepstep, which the hook on `init_process_group` reports
+        return
 
     @functools.wraps(original)
     def hooked(*args: Any, **kwargs: Any) -> Any:
@@ -99,7 +79,7 @@ def _hook(owner: object, name: str, handler: Callable[..., Any]) -> None:
                 _report_unprotected(*error.args)
         return original(*args, **kwargs)
 
-    setattr(owner, name, hooked)
+    Patches().assign(owner, name, hooked)
 
 
 def _report_unprotected(reason: str, fix: str = f"Use: {DIRECT_COMMAND}") -> None:

@@ -1,5 +1,4 @@
-"""The census: finds library state that changes outside the snapshot, and has the snapshot adopt it."""
+"""The census: finds library state that changes outside the snapshot, and has the snapshot adopt it.
 
-from keepstep.transparent.census.service import LIBRARY_STATE, Census, prepare
-
-__all__ = ["LIBRARY_STATE", "Census", "prepare"]
+Start with `service`. Integrations import `exemptions` before torch, so this file imports nothing.
+"""

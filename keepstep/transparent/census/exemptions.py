@@ -103,6 +103,12 @@ CLASSES = {
 }
 
 
+def exempt(name: str, reason: str) -> None:
+    """Add a package, module or variable of an integration's library, before the script starts."""
+    NAMES[name] = reason
+    is_exempt_module.cache_clear()
+
+
 @functools.cache
 def is_exempt_module(name: str) -> bool:
     """Return whether the module `name`, or a package that contains it, is exempt."""

@@ -17,7 +17,7 @@ from keepstep.checkpoint.writer import CheckpointPart, write_part
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent import launch
 from keepstep.transparent.capture import CommitPoint, ScriptState
-from keepstep.transparent.census import Census
+from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import contents, parts
 from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror

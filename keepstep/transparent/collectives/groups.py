@@ -17,13 +17,13 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.collectives import channels
 from keepstep.worker.groups import c10d_compat
 from keepstep.worker.groups.backend_names import NcclRequest, nccl_name_among
 from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup, register_backend
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.process.devices import default_gpu_index
-from keepstep.worker.process.patching import replace_function
 from keepstep.worker.process.torch_internals import RELEASE
 
 RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]
@@ -274,7 +274,7 @@ def patch_set_timeout() -> None:
             original(timeout, group)
 
     set_pg_timeout._sets_logged_groups = True  # type: ignore[attr-defined]
-    replace_function(original, set_pg_timeout)
+    Patches().assign_everywhere(original, set_pg_timeout)
 
 
 def patch_split_group() -> None:
@@ -302,4 +302,4 @@ def patch_split_group() -> None:
         )
 
     split_group._creates_groups = True  # type: ignore[attr-defined]
-    replace_function(original, split_group)
+    Patches().assign_everywhere(original, split_group)

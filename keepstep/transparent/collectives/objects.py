@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
+from keepstep.patching.patches import Patches
 from keepstep.transparent.collectives.groups import LoggedGroup
-from keepstep.worker.process.patching import replace_function
 
 # The byte after the objects. A warm-up that has no recorded result leaves it at zero.
 _UNKNOWN, _VALID, _RETRY = 0, 1, 2
@@ -51,7 +51,7 @@ def install() -> None:
                 object_list[at] = c10d._tensor_to_object(part, part.numel(), resolved, *more, **options)
 
     broadcast_object_list._adopts_result = True  # type: ignore[attr-defined]
-    replace_function(original, broadcast_object_list)
+    Patches().assign_everywhere(original, broadcast_object_list)
 
 
 def _exchange(parts: list[torch.Tensor] | None, count: int, group: Any, root: int) -> list[torch.Tensor]:

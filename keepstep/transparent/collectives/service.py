@@ -83,6 +83,8 @@ WAITS_ALONE = "the replacement took another path: it and the other ranks wait fo
 class _CompletedWorkRule(SnapshotRule):
     """A script may keep a work in a variable. At a commit point, it is complete."""
 
+    why_rest_is_left_out = "a work is complete, so only its result matters"
+
     def capture(self, obj: Any) -> object:
         return tuple(obj.result())
 

@@ -12,6 +12,8 @@ from typing import Any
 
 from torch import Tensor
 
+from keepstep.transparent.snapshot.stored_names import unpickle
+
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
@@ -27,4 +29,4 @@ def pack(value: object) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    return pickle.loads(data)  # noqa: S301
+    return unpickle(data)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.errors import KeepstepError
+from keepstep.patching.patches import Patches
 from keepstep.transparent.snapshot.modules import type_name
 
 
@@ -32,6 +33,8 @@ class SnapshotRule:
     needs_existing = False
     #: Whether `restore` runs after that of the other rules, as it does for random number generators.
     restores_last = False
+    #: Why the attributes that `capture` leaves out do not matter. Without a reason, they count as an omission.
+    why_rest_is_left_out: str | None = None
 
     def applies(self, obj: Any) -> bool:
         """Return False to have this instance captured as if there were no rule."""
@@ -86,14 +89,22 @@ class KeepOwn(SnapshotRule):
 _rules: dict[type | str, SnapshotRule] = {}
 
 
-def register_rule(cls: type | str, rule: SnapshotRule) -> None:
+def register_rule(cls: type | str, rule: SnapshotRule, patches: Patches | None = None) -> None:
     """Capture the instances of `cls` and of its subclasses by `rule`.
 
     Args:
         cls: The type, or its `module.qualname`, which needs no import. It may be a Keepstep class.
         rule: The rule. Register it in every process, before an instance is captured.
+        patches: Those that the rule relies on. It is removed with them.
     """
     _rules[cls] = rule
+    _nearest_rule.cache_clear()
+    if patches is not None:
+        patches.on_remove(functools.partial(_remove_rule, cls))
+
+
+def _remove_rule(cls: type | str) -> None:
+    _rules.pop(cls, None)
     _nearest_rule.cache_clear()
 
 

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.worker.process.patching import replace_function
+from keepstep.patching.patches import Patches
 
 
 class BackendView:
@@ -55,4 +55,4 @@ def install(group_type: type[Any]) -> None:
         return barrier(group, timeout, wait_all_ranks)
 
     c10d._check_p2p_op_list = check_and_group  # type: ignore[assignment]
-    replace_function(barrier, monitored_barrier)
+    Patches().assign_everywhere(barrier, monitored_barrier)

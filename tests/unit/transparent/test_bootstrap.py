@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.machinery
+import importlib.util
 import os
 import subprocess
 import sys
@@ -11,7 +13,7 @@ import pytest
 
 from keepstep.agent.workers.environment import WorkerPlacement, command_line, starter_command_line
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
-from keepstep.transparent.bootstrap import _AfterImport
+from keepstep.patching.imports import when_imported
 from keepstep.wire.messages import JobSpec
 
 SCRIPT = """\
@@ -77,10 +79,8 @@ def test_hooks_are_installed_when_the_import_has_finished(
     (tmp_path / "slow_library.py").write_text("finished = True\n")
     monkeypatch.syspath_prepend(tmp_path)
     seen = []
-    finder = _AfterImport("slow_library", lambda: seen.append(sys.modules.pop("slow_library").finished))
-    monkeypatch.setattr(sys, "meta_path", [finder, *sys.meta_path])
-    assert finder.find_spec("slow_library") is not None and not seen
-    spec = finder.find_spec("slow_library")
-    module = sys.modules["slow_library"] = type(sys)("slow_library")
-    spec.loader.exec_module(module)
-    assert seen == [True] and finder not in sys.meta_path and "exec_module" not in vars(spec.loader)
+    when_imported("slow_library", lambda module: seen.append(module.finished))
+    assert importlib.util.find_spec("slow_library") is not None and not seen
+    importlib.import_module("slow_library")
+    assert seen == [True]
+    assert type(sys.modules.pop("slow_library").__loader__) is importlib.machinery.SourceFileLoader

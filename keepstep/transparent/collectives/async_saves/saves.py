@@ -44,6 +44,8 @@ UNREPEATABLE = Problem(
 class _SaveFutureRule(SnapshotRule):
     """PyTorch's own callbacks only free what this process has allocated."""
 
+    why_rest_is_left_out = "a replacement repeats the save, or only needs its result"
+
     def capture(self, obj: Any) -> object:
         callbacks = tuple(
             callback

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
 from keepstep.transparent.snapshot.images.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
+from keepstep.transparent.snapshot.stored_names import current_location, current_name
 
 DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
@@ -156,13 +157,21 @@ def in_version_of(own: Image, image: Image) -> Image:
     return without_roots(replace(own, table=table), ())
 
 
+def _with_current_names(node: HeapNode) -> HeapNode:
+    """Follow what has moved within Keepstep since an earlier release wrote the node."""
+    if (name := current_name(node.name)) == node.name:
+        return node
+    meta = current_location(*node.meta) if node.kind in ("class", "named") else node.meta
+    return node._replace(name=name, meta=meta)
+
+
 def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
     table: Table = {}
     pending = [root]
     while pending:
         key = pending.pop()
         if key not in table:
-            table[key] = node = HeapNode(*unpack(encoded[key]))
+            table[key] = node = _with_current_names(HeapNode(*unpack(encoded[key])))
             pending += links(node)
     # A plain value gets a node if it has taken the address of an object in an otherwise unchanged container.
     if plain := {key: node.meta for key, node in table.items() if node.kind == "plain"}:

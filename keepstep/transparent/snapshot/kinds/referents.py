@@ -144,7 +144,6 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "h5py._hl.base.HLObject": {REST: "handles and caches of a file that is only read"},
     "matplotlib.backends.backend_agg.RendererAgg": {REST: _REBUILT},
     "tokenizers.Tokenizer": {REST: "the replacement has built the same tokenizer"},
-    "keepstep.transparent.collectives": {REST: "a work is complete, so only its result matters"},
     "keepstep.transparent.loaders": {
         REST: "workers, queues and readers are started again at the recorded position"
     },
@@ -335,6 +334,8 @@ class _Plan:
 def _plan(cls: Any, kind: str, rule: object) -> _Plan:
     keys = [*_base_names(cls), class_location(type(rule))[0].rpartition(".")[0]]
     left_out = frozenset(name for key in keys for name in LEFT_OUT.get(key, ()))
+    if getattr(rule, "why_rest_is_left_out", None):
+        left_out |= {REST}
     fields = {name: field for base in cls.__mro__ for name, field in _native_fields(base).items()}
     users = [base for base in cls.__mro__ if is_user_class(base)]
     if kind not in _PARTIAL_KINDS or (REST in left_out and not users):

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from keepstep.transparent import census as package
-from keepstep.transparent.census import Census, inventory, service
+from keepstep.transparent.census.service import Census, inventory, service
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.modules import UserModules
 from tests.unit.transparent.snapshot.driver import InlineStorages
