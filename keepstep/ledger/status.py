@@ -60,6 +60,7 @@ def live_status(
         "protection": snapshot.get("protection"),
         "protection_mode": snapshot.get("protection_mode"),
         "verification": snapshot.get("verification"),
+        "notices": snapshot.get("notices", []),
         "checkpoints": snapshot.get("checkpoints"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
@@ -204,6 +205,7 @@ def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
         "verification": verification.body(job["world_size"], drills_on=mode["drill_interval_s"] > 0)
         if mode.get("mode") == TRANSPARENT
         else None,
+        "notices": verification.notices,
         "checkpoints": checkpoints.body(job["checkpoint_dir"]) if "checkpoint_dir" in job else None,
         "exit_code": exit_code,
         "reason": end.get("reason"),

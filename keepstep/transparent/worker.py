@@ -10,11 +10,11 @@ import torch
 from torch.optim import Optimizer
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
-from keepstep.core.events import CensusTaken, WorkerIdle
+from keepstep.core.events import CensusTaken, LimitsNoticed, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import preparation, sandbox
+from keepstep.transparent import notices, preparation, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import start
@@ -91,6 +91,7 @@ class TransparentWorker:
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
         mirror, migration = TransparentMirror(session, tensors), TransparentMigrationSource(session)
         recovery = RecoveryThread(session, collectives, tensors, faults, progress, migration, mirror)
+        self._notices: tuple[str, ...] = ()
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
         self._saver = SnapshotCheckpointer(session, script, census, self._rank)
@@ -169,6 +170,12 @@ class TransparentWorker:
             )
         )
 
+    def _report_notices(self) -> None:
+        if unsent := notices.take_unsent():
+            # The agent resends only the newest event, so each has the earlier notices too.
+            self._notices += tuple(unsent)
+            self._session.link.send(LimitsNoticed(worker=self._session.worker, notices=self._notices))
+
     # ---- the script's calls ---------------------------------------------------------------------
 
     def init_process_group(self, original: Callable[..., None], backend: str | None, **options: Any) -> None:
@@ -194,6 +201,7 @@ class TransparentWorker:
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
+        self._report_notices()
         self._saver.inspect(point)
         preparation.publish_compiler_settings()
         if has_current_context():  # the hooks have selected the optimizer's GPU, if it has one
@@ -233,6 +241,7 @@ class TransparentWorker:
 
     def script_ended(self, *, succeeded: bool) -> None:
         """Wait for the other ranks if the script has succeeded."""
+        self._report_notices()
         if self._replacement is not None:
             self._replacement.fail(sandbox.why_no_step(), retry=not succeeded)
         if succeeded:

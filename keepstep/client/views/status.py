@@ -204,6 +204,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(starting_line(status) or "protection on")
     if mode := mode_line(status):
         lines.append(mode)
+    lines += status.get("notices") or ()
     lines += checkpoint_lines(status)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
@@ -234,6 +235,7 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(_mirrors_line(mirrors))
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
+    lines += status.get("notices") or ()
     if status["ledger_lost"]:
         lines.append("ledger entries could not be written: a controller could not resume the job from it")
     return lines

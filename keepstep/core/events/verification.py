@@ -155,6 +155,14 @@ class CensusTaken(ResentEvent):
     traits: tuple[str, ...] = ()
 
 
+@message("LimitsNoticed")
+class LimitsNoticed(ResentEvent):
+    """All the limits of protection that a worker has met so far, such as an integration that does not work."""
+
+    worker: int
+    notices: tuple[str, ...]
+
+
 #: How a drill can end:
 #: - "passed": the rank was restored, and its steps were repeated bit for bit.
 #: - "unrepeatable": it was restored exactly, but the steps gave other results.

@@ -30,6 +30,7 @@ from keepstep.core.events import (
     HeartbeatMissed,
     HeartbeatResumed,
     LeaveAnnounced,
+    LimitsNoticed,
     LinkMeasured,
     MigrationSourceReady,
     MigrationSourceStopped,
@@ -99,6 +100,7 @@ from keepstep.core.job.progress import (
 )
 from keepstep.core.job.protection.backups import backup_missed, backup_regained
 from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
+from keepstep.core.job.protection.notices import limits_noticed
 from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
 from keepstep.core.job.protection.self_checks import (
     STARTUP,
@@ -250,6 +252,8 @@ class JobMachine:
                 prior_updates_counted(state, event)
             case CensusTaken():
                 census_taken(state, event)
+            case LimitsNoticed():
+                limits_noticed(state, event)
             case DrillFinished():
                 drill_finished(state, event, now_s)
             case RestoreFailed():

@@ -90,6 +90,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "protection_mode": members.launch.mode or None,
         "checkpoints": checkpoint_status(state),
         "verification": _verification(state),
+        "notices": list(state.verification.notices),
         "protection": {
             "on": protection_status.on,
             "starting": job_phase(state) == "setup" and (protection_status.starting or protection_status.on),

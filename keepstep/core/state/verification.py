@@ -47,6 +47,7 @@ class Verification:
         cache_attempts: (node, rank) -> how many drills have been started to fill those caches.
         next_cache_drill_s: The earliest time for another such drill.
         cache_drill: The next one's spare and rank. It is chosen again when `cache_drill_key` no longer matches.
+        notices: Limits that workers have reported, which change neither the protection nor the verification.
     """
 
     census_passed: set[int] = field(default_factory=set)
@@ -70,6 +71,7 @@ class Verification:
     next_cache_drill_s: float = 0.0
     cache_drill: tuple[int, int] | None = None
     cache_drill_key: object = None
+    notices: list[str] = field(default_factory=list)
 
     def census(self, world_size: int) -> str:
         """Return "passed", "failed" or "pending"."""
@@ -136,6 +138,7 @@ class Verification:
         return Verification(
             drills=self.drills,
             cached=self.cached,
+            notices=self.notices,
             unrestorable=self.unrestorable,
             state_differs=self.state_differs,
             steps_differ=self.steps_differ,
@@ -167,6 +170,8 @@ class Verification:
             case "source", _:
                 self.addresses[int(body["worker"])] = str(body["address"])
                 self.traits[int(body["rank"])] = tuple(map(str, body["traits"]))
+            case "notice", _:
+                self.notices.append(str(body["detail"]))
             case "kinds", _:
                 self.first_ranks = tuple(map(int, body["ranks"]))
             case "drill", outcome:

@@ -7,8 +7,8 @@ import types
 import pytest
 import torch
 
-from keepstep.transparent import census as package
-from keepstep.transparent.census.service import Census, inventory, service
+from keepstep.transparent.census import inventory, service
+from keepstep.transparent.census.service import Census
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.modules import UserModules
 from tests.unit.transparent.snapshot.driver import InlineStorages
@@ -359,7 +359,7 @@ def test_internal_error_fails_the_census_without_raising(rank, monkeypatch):
 
 def test_prepared_baseline_ignores_the_warm_up_and_watches_what_it_built(rank):
     library = rank.install("calls, built, rebound = 0, [], None")
-    package.prepare()
+    service.prepare()
     library.calls, library.rebound = 1, []
     library.built.append([])
     rank.commit(2)

@@ -1,0 +1,1 @@
+"""The limits that workers report are shown once, and outlive the controller."""
