@@ -7,9 +7,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from keepstep.model_aware.api import Run as Run
     from keepstep.model_aware.api import init as init
+    from keepstep.transparent.external.api import ExternalResource as ExternalResource
+    from keepstep.transparent.external.api import SilencedCall as SilencedCall
+    from keepstep.transparent.external.api import register_resource as register_resource
 
 __version__ = "0.4.0.dev0"
-__all__ = ["KeepstepError", "Run", "init"]
+__all__ = ["ExternalResource", "KeepstepError", "Run", "SilencedCall", "init", "register_resource"]
 
 
 def __getattr__(name: str) -> Any:
@@ -18,6 +21,10 @@ def __getattr__(name: str) -> Any:
         from keepstep.model_aware import entry
 
         return entry.load(name)
+    if name in ("ExternalResource", "SilencedCall", "register_resource"):
+        from keepstep.transparent.external import api
+
+        return getattr(api, name)
     if name == "KeepstepError":
         from keepstep.errors import KeepstepError
 

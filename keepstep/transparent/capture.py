@@ -14,8 +14,9 @@ from typing import Any, cast
 
 from torch.optim import Optimizer
 
-from keepstep.transparent import loaders, sandbox, trackers
+from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
@@ -112,7 +113,7 @@ class ScriptState:
             stack,
             (
                 point.loss,
-                trackers.capture(),
+                external_resources.capture(),
                 *self.tensors.optimizer_traits(),
                 *self.collectives.saves.capture(),
             ),
@@ -139,17 +140,18 @@ class ScriptState:
             The closure's result, and how the restored state differs from `state`, if it does.
         """
         loaders.before_restore()
+        external_resources.before_restore()
         self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
         try:
             extra, inexact_reason = self.heap.restore(image, point.stack()), ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
             extra, inexact_reason = error.extra, str(error)
-        loss, runs, *optimizer_traits = cast(tuple[Any, ...], extra)
+        loss, resources, *optimizer_traits = cast(tuple[Any, ...], extra)
         has_saves = optimizer_traits and isinstance(optimizer_traits[-1], dict)
         self.collectives.saves.restore(optimizer_traits.pop() if has_saves else {}, final=final)
         traits.adopt(optimizer_traits)
         if not sandbox.active():
-            trackers.restore(runs)
+            external_resources.attach(resources)
         self.collectives.load_state(state.groups)
         return loss, inexact_reason
 

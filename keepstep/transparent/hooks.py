@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.errors import ProtectionError
 from keepstep.patching.patches import Patches
-from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
+from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives import foreign
@@ -305,7 +305,6 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     collectives.install()
     tensors.install()
     loaders.install(launch.applies)
-    trackers.install()
     foreign.install()
     autotuning.install()
     cuda_rules.count_graph_captures()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from keepstep.transparent.trackers import wandb_log
+from keepstep.transparent.integrations.wandb import transaction_log
 
 # No test may reach a server.
 WANDB_OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_SILENT": "true"}
@@ -31,7 +31,7 @@ def wandb_records(root: Path) -> list:
 
     (run,) = root.glob("wandb/*run-*")
     (log,) = run.glob("*.wandb")
-    return [Record.FromString(data) for data in wandb_log.read(str(log))]
+    return [Record.FromString(data) for data in transaction_log.read(str(log))]
 
 
 def wandb_rows(root: Path) -> list[tuple[int, dict]]:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import functools
 import importlib
+import importlib.metadata
 import pkgutil
 
 from keepstep.patching.declarations import Integration
 from keepstep.patching.registry import IntegrationRegistry
 from keepstep.transparent import integrations, notices
+from keepstep.transparent.external import api
+
+ENTRY_POINT_GROUP = "keepstep.resources"
 
 registry = IntegrationRegistry(notices.add)
 
@@ -41,6 +45,39 @@ def watch() -> None:
     declare()
     for integration in built_in():
         registry.watch(integration)
+    api.subscribe(_watch_resource)
+    _load_plugins()
+
+
+def _watch_resource(resource: type[api.ExternalResource]) -> None:
+    try:
+        from keepstep.transparent.external.service import integration_for
+    except Exception:  # this Python has no snapshots, which `built_in` has reported
+        return
+    name = f"{resource.__name__} for {resource.module}"
+    integration = integration_for(resource, name=name, purpose="An external resource of the user.")
+    if integration.declare is not None:
+        integration.declare()
+    registry.watch(integration)
+
+
+def _load_plugins() -> None:
+    """Register the external resources that installed packages name in their entry points."""
+    try:
+        entries = importlib.metadata.entry_points(group=ENTRY_POINT_GROUP)
+    except Exception as error:
+        notices.add(
+            f"the installed packages' entry points cannot be read ({error!r}), so no plugin is loaded"
+        )
+        return
+    for entry in entries:
+        try:
+            api.register_resource(entry.load())
+        except (Exception, SystemExit) as error:
+            notices.add(
+                f"the plugin {entry.name} ({entry.value}) cannot be loaded ({error!r}), "
+                f"so {api.ExternalResource.consequence}"
+            )
 
 
 def install() -> None:

@@ -14,6 +14,7 @@ _PACKAGE = "keepstep.transparent."
 
 #: Stored name -> today's, both within the package. A row names a module, or one class or function with its module.
 _MOVED = {
+    "trackers.registry.TrackerState": "external.binding.ResourceState",
     **{
         f"collectives.{name}": f"collectives.operations.{name}"
         for name in ("buckets", "calls", "log", "results", "scratch", "work")

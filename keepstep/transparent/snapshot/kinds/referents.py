@@ -147,9 +147,6 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "keepstep.transparent.loaders": {
         REST: "workers, queues and readers are started again at the recorded position"
     },
-    "keepstep.transparent.trackers": {
-        REST: "a tracker's connection and buffers never feed back into training"
-    },
 }
 
 # These decide which gradients FSDP reduces, and how it scales them.

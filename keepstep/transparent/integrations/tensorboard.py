@@ -1,7 +1,6 @@
 """Continues a TensorBoard run: the replacement adds an event file to the lost rank's directory.
 
-Writers that are created in the sandbox or by a restore are dormant: they have no file and no thread until they
-get an event outside the sandbox.
+A replacement's writer has no file and no thread until it continues a local file or gets an event.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from collections.abc import Hashable, Iterator
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent import sandbox
-from keepstep.transparent.snapshot import SnapshotRule, register_rule
+from keepstep.transparent.external.api import ExternalResource, SilencedCall
+from keepstep.transparent.external.service import integration_for
 
 _HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
 
@@ -34,10 +33,18 @@ class _Writer:
         self.repeated: collections.Counter[Hashable] = collections.Counter()
 
 
-class TensorBoard:
+class TensorBoard(ExternalResource):
     """Patches `EventFileWriter`, which PyTorch, Transformers and Lightning all write through."""
 
-    def __init__(self, module: Any, patches: Patches) -> None:
+    module = "tensorboard.summary.writer.event_file_writer"
+    classes = ("EventFileWriter",)
+    silenced = tuple(f"EventFileWriter.{name}" for name in ("__init__", "add_event", "flush", "close"))
+    exempt_modules = ("tensorboard",)
+    consequence = "a replacement may lose or repeat events"
+    _targets = ("event_pb2.Event",)
+    _describes_silenced = True
+
+    def _install(self, module: Any, patches: Patches) -> None:
         cls = module.EventFileWriter
         self._parse = module.event_pb2.Event.FromString
         self._construct, self._signature = cls.__init__, inspect.signature(cls.__init__)
@@ -46,17 +53,32 @@ class TensorBoard:
         patches.method(cls, "add_event", self._add_event)
         patches.method(cls, "flush", self._flush)
         patches.method(cls, "close", self._close)
-        register_rule(cls, _WriterRule(self._writers))
+
+    def _arguments(self, *args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        """Return the constructor's arguments after the instance, by position."""
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return os.fspath(bound.args[1]), *bound.args[2:]
 
     def _init(self, original: Any, obj: Any, *args: Any, **kwargs: Any) -> None:
-        bound = self._signature.bind(obj, *args, **kwargs)
-        bound.apply_defaults()
-        writer = self._writers[obj] = _Writer((os.fspath(bound.args[1]), *bound.args[2:]))
+        original(obj, *args, **kwargs)
+        writer = self._writers[obj] = _Writer(self._arguments(obj, *args, **kwargs))
+        writer.opened = True
+
+    def substitute(self, call: SilencedCall) -> None:
+        if call.name == "EventFileWriter.__init__":
+            obj = call.args[0]
+            self.attach(obj, self._arguments(*call.args, **call.kwargs))
+            if "://" not in (folder := obj._logdir):
+                os.makedirs(folder, exist_ok=True)
+
+    def describe(self, obj: Any) -> object:
+        return self._writers[obj].arguments
+
+    def attach(self, obj: Any, description: tuple[Any, ...]) -> None:
+        self._writers.pop(obj, None)
+        writer = self._writers[obj] = _Writer(description)
         obj._logdir = writer.folder
-        if not sandbox.active():
-            self._open(obj, writer)
-        elif "://" not in writer.folder:
-            os.makedirs(writer.folder, exist_ok=True)
 
     def _open(self, obj: Any, writer: _Writer) -> None:
         if not writer.opened:
@@ -65,8 +87,6 @@ class TensorBoard:
 
     def _add_event(self, original: Any, obj: Any, event: Any) -> None:
         if (writer := self._writers.get(obj)) is not None:
-            if sandbox.active():
-                return
             self._open(obj, writer)
             if writer.repeated and writer.repeated[key := _key(event)] > 0:
                 writer.repeated[key] -= 1
@@ -83,7 +103,7 @@ class TensorBoard:
         if (writer := self._writers.get(obj)) is not None:
             writer.closed = True
 
-    def capture(self) -> tuple[Any, ...]:
+    def describe_library(self) -> tuple[Any, ...]:
         """Flush the local files that have new events, and return their directories, names and sizes."""
         files = []
         for obj, writer in list(self._writers.items()):
@@ -97,13 +117,15 @@ class TensorBoard:
                 files.append((writer.folder, obj._file_name, writer.size_bytes))
         return tuple(files)
 
-    def restore(self, state: tuple[Any, ...]) -> None:
+    def attach_library(self, description: tuple[Any, ...] | None) -> None:
         """Prepare to skip the events that the lost rank wrote after the commit point."""
-        for folder, path, size_bytes in state:
+        continued: list[Any] = []
+        for folder, path, size_bytes in description or ():
             repeated = collections.Counter(map(_key, self._read(path, size_bytes)))
-            # Newest first: a writer that the restore has created takes precedence over the warm-up's.
+            # Newest first: a restored writer takes precedence over one that only the warm-up had.
             for obj, writer in reversed(list(self._writers.items())):
-                if writer.folder == folder and not writer.opened and not writer.closed:
+                if writer.folder == folder and obj not in continued:
+                    continued.append(obj)
                     self._open(obj, writer)
                     writer.repeated = repeated
                     break
@@ -124,19 +146,12 @@ def _key(event: Any) -> Hashable:
     return event.step, event.WhichOneof("what"), tuple(value.tag for value in event.summary.value)
 
 
-class _WriterRule(SnapshotRule):
-    def __init__(self, writers: weakref.WeakKeyDictionary[Any, _Writer]) -> None:
-        self._writers = writers
-
-    def applies(self, obj: Any) -> bool:
-        return obj in self._writers
-
-    def capture(self, obj: Any) -> object:
-        return self._writers[obj].arguments
-
-    def create(self, cls: type, state: Any, existing: Any | None) -> object:
-        obj: Any = object.__new__(cls) if existing is None else existing
-        self._writers.pop(obj, None)
-        writer = self._writers[obj] = _Writer(state)
-        obj._logdir = writer.folder
-        return obj
+INTEGRATIONS = (
+    integration_for(
+        TensorBoard,
+        name="TensorBoard",
+        distributions=("tensorboard", "tb-nightly"),
+        tested=("2.21",),
+        purpose="A replacement continues the run, with each event once. Warm-ups and drills write none.",
+    ),
+)

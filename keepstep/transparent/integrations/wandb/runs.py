@@ -1,4 +1,4 @@
-"""Continues a Weights & Biases run. In the sandbox, runs are disabled, so nothing reaches a server or a file.
+"""Continues a Weights & Biases run.
 
 A replacement opens the lost rank's run again, with its ID and directory. The library's service buffers rows, so
 the snapshot holds the most recent `log` calls, and the replacement repeats those that did not arrive.
@@ -10,15 +10,16 @@ import atexit
 import collections
 import contextlib
 import json
-import os
 import sys
 import time
 from typing import Any
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
+from keepstep.transparent.external.api import ExternalResource
+from keepstep.transparent.external.binding import WHY_LEFT_OUT
+from keepstep.transparent.integrations.wandb import silence, transaction_log
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
-from keepstep.transparent.trackers import wandb_log
 
 # How long a row may stay in the service: until the log is flushed, or until it is uploaded.
 OFFLINE_WINDOW_S, ONLINE_WINDOW_S = 5.0, 60.0
@@ -67,17 +68,29 @@ class _Run:
             self.recent_bytes -= len(self.recent.popleft()[3])
 
 
-class WandbRuns:
+class WandbRuns(ExternalResource):
     """Patches the library, and tracks its open runs by their identity."""
 
-    def __init__(self, wandb: Any, patches: Patches) -> None:
-        self._wandb, self._init = wandb, wandb.init
+    module = "wandb"
+    consequence = "a replacement cannot continue the run"
+    _targets = (
+        "wandb.sdk.wandb_init:_WandbInit.make_run_settings",
+        "wandb.sdk.wandb_init:_WandbInit.set_sync_dir_suffix",
+        "wandb.sdk.wandb_init:_WandbInit.init",
+        "Run._finish",
+        "wandb.sdk.interface.interface_shared:InterfaceShared._publish_partial_history",
+        "wandb.sdk.interface.interface_shared:InterfaceShared._publish_metric",
+        "wandb.sdk.wandb_config:Config",
+        "wandb.sdk.wandb_summary:Summary",
+        "wandb.proto.wandb_internal_pb2:Record",
+    )
+
+    def _install(self, module: Any, patches: Patches) -> None:
+        wandb = self._wandb = module
+        self._init = wandb.init
         self._runs: dict[str, _Run] = {}
-        self._arguments: dict[str, Any] = {}  # of the warm-up's `init`
         self._resuming: dict[str, Any] | None = None
         self._unjoined: set[str] = set()
-        if sandbox.active():
-            self._disable()
         self._proto = sys.modules["wandb.proto.wandb_internal_pb2"]
         starter = sys.modules["wandb.sdk.wandb_init"]._WandbInit
         interface = sys.modules["wandb.sdk.interface.interface_shared"].InterfaceShared
@@ -87,31 +100,13 @@ class WandbRuns:
         patches.method(wandb.Run, "_finish", self._finish)
         patches.method(interface, "_publish_partial_history", self._publish_row)
         patches.method(interface, "_publish_metric", self._publish_metric)
-        register_rule(wandb.Run, _RunRule(self, wandb.Run))
+        register_rule(wandb.Run, _RunRule(self, wandb.Run), patches)
         config = sys.modules["wandb.sdk.wandb_config"].Config
         summary = sys.modules["wandb.sdk.wandb_summary"].Summary
-        register_rule(config, _PartRule(self, config, "config"))
+        register_rule(config, _PartRule(self, config, "config"), patches)
         for cls in (summary, "wandb.sdk.lib.disabled.SummaryDisabled"):
-            register_rule(cls, _PartRule(self, summary, "summary"))
+            register_rule(cls, _PartRule(self, summary, "summary"), patches)
         atexit.register(self._join)  # before the library registers its own exit, so that it runs after it
-
-    def _disable(self) -> None:
-        """Keep the sandbox off the network. `init` comes first, because it needs no private names."""
-        patches = Patches()
-        sandbox.before_leaving(patches.remove)
-        patches.function(self._wandb, "init", self._init_disabled)
-        patches.function(self._wandb, "login", lambda original, *args, **kwargs: True)
-        patches.spread()
-        with contextlib.suppress(KeyError, AttributeError):
-            telemetry = sys.modules["wandb.analytics.opentelemetry.opentelemetry_proxy"].OpenTelemetryProxy
-            patches.method(telemetry, "from_settings", lambda original, *args, **kwargs: None)
-        sandbox.before_leaving(self._wandb.teardown)  # a service from `wandb.setup()` would stay inside
-
-    def _init_disabled(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self._arguments = kwargs
-        run = original(*args, **kwargs | {"mode": "disabled", "resume": None})
-        os.makedirs(run.dir, exist_ok=True)  # scripts save their files there
-        return run
 
     def _make_settings(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         settings, _ = result = original(*args, **kwargs)
@@ -125,7 +120,7 @@ class WandbRuns:
         if self._resuming is None:
             original(starter, settings)
         else:
-            wandb_log.set_aside(settings.sync_file)
+            transaction_log.set_aside(settings.sync_file)
             self._unjoined.add(settings.sync_file)
 
     def _started(self, original: Any, starter: Any, settings: Any, *args: Any, **kwargs: Any) -> Any:
@@ -145,36 +140,38 @@ class WandbRuns:
         for path in [path for path in self._unjoined if only in (None, path)]:
             self._unjoined.discard(path)
             with contextlib.suppress(OSError):  # the parts can still be synced one by one
-                wandb_log.join(path, self._proto.Record.FromString)
+                transaction_log.join(path, self._proto.Record.FromString)
 
     def _run_of(self, interface: Any) -> _Run | None:
-        return next((one for one in self._runs.values() if one.run._interface is interface), None)
+        return next((tracked for tracked in self._runs.values() if tracked.run._interface is interface), None)
 
     def _publish_row(self, original: Any, interface: Any, request: Any) -> None:
-        if (one := self._run_of(interface)) is not None:
+        if (tracked := self._run_of(interface)) is not None:
             explicit = request.HasField("step")
-            step = request.step.num if explicit else one.run._local_step
+            step = request.step.num if explicit else tracked.run._local_step
             ends_row = request.action.flush if request.HasField("action") else not explicit
-            if step >= one.run._local_step:  # the library drops the others
-                one.remember(step, ends_row, request.SerializeToString())
-                if one.first_new_step is not None and step < one.first_new_step:
+            if step >= tracked.run._local_step:  # the library drops the others
+                tracked.remember(step, ends_row, request.SerializeToString())
+                if tracked.first_new_step is not None and step < tracked.first_new_step:
                     return
         original(interface, request)
 
     def _publish_metric(self, original: Any, interface: Any, metric: Any) -> None:
-        if (one := self._run_of(interface)) is not None:
-            one.metrics[metric.SerializeToString()] = None
+        if (tracked := self._run_of(interface)) is not None:
+            tracked.metrics[metric.SerializeToString()] = None
         original(interface, metric)
 
     def identity_of(self, run: Any) -> str:
         """Return what `open` needs, or "" for a run that is disabled or finished."""
         if (adopted := vars(run).get("_keepstep_identity")) is not None:
             return str(adopted)
-        return next((identity for identity, one in self._runs.items() if one.run is run), "")
+        return next((identity for identity, tracked in self._runs.items() if tracked.run is run), "")
 
     def runs(self) -> list[Any]:
         """Return the open runs, including a disabled one."""
-        return [one.run for one in self._runs.values()] or [self._wandb.run] * (self._wandb.run is not None)
+        return [tracked.run for tracked in self._runs.values()] or [self._wandb.run] * (
+            self._wandb.run is not None
+        )
 
     def open(self, identity: str) -> Any:
         """Return the run with this identity. In the sandbox, or without an identity, it is a disabled one."""
@@ -186,7 +183,7 @@ class WandbRuns:
                 run._keepstep_identity = identity
             return run
         fields = json.loads(identity)
-        arguments = {name: value for name, value in self._arguments.items() if name not in _SUPERSEDED}
+        arguments = {name: value for name, value in silence.init_arguments.items() if name not in _SUPERSEDED}
         arguments |= {
             "id": fields["run_id"],
             "mode": fields["mode"],
@@ -200,47 +197,53 @@ class WandbRuns:
         finally:
             self._resuming = None
 
-    def capture(self) -> tuple[Any, ...]:
+    def describe_library(self) -> tuple[Any, ...]:
         if not self._runs and self._wandb.run is not None:
             return ((),)  # a disabled run
         return tuple(
             (
                 identity,
-                json.dumps(one.run.config._items, default=str),
-                tuple(one.metrics),
-                one.run._local_step,
-                tuple(call[1:] for call in one.recent),
+                json.dumps(tracked.run.config._items, default=str),
+                tuple(tracked.metrics),
+                tracked.run._local_step,
+                tuple(call[1:] for call in tracked.recent),
             )
-            for identity, one in self._runs.items()
+            for identity, tracked in self._runs.items()
         )
 
-    def restore(self, state: tuple[Any, ...]) -> None:
-        if not state and self._wandb.run is not None:
+    def attach_library(self, description: tuple[Any, ...] | None) -> None:
+        if not description and self._wandb.run is not None:
             self._wandb.run.finish()  # the warm-up's; the lost rank had finished its own
-        for identity, config, metrics, step, calls in filter(None, state):
+        for identity, config, metrics, step, calls in filter(None, description or ()):
             run = self.open(identity)
             run.config.update(json.loads(config) | run.config._items, allow_val_change=True)
             for metric in metrics:
                 run._interface._publish_metric(self._proto.MetricRecord.FromString(metric))
             self._repeat(self._runs[identity], step, calls)
 
-    def _repeat(self, one: _Run, step: int, calls: tuple[tuple[int, bool, bytes], ...]) -> None:
+    def _repeat(self, tracked: _Run, step: int, calls: tuple[tuple[int, bool, bytes], ...]) -> None:
         """Log the calls that the run lacks, and make `step` the current one."""
-        run, request_type = one.run, self._proto.PartialHistoryRequest
+        run, request_type = tracked.run, self._proto.PartialHistoryRequest
         if run._settings._offline:
-            one.first_new_step = wandb_log.next_step(run._settings.sync_file, self._proto.Record.FromString)
+            tracked.first_new_step = transaction_log.next_step(
+                run._settings.sync_file, self._proto.Record.FromString
+            )
         else:
-            one.first_new_step = run.step
+            tracked.first_new_step = run.step
         run._local_step = 0
-        for call_step, ends_row, data in (*calls, (max(step, one.first_new_step), False, b"")):
+        for call_step, ends_row, data in (*calls, (max(step, tracked.first_new_step), False, b"")):
             request = request_type.FromString(data)
             request.step.num, request.action.flush = call_step, ends_row
             run._interface._publish_partial_history(request)
-        one.recent.pop()  # the last request only sets the step
+        tracked.recent.pop()  # the last request only sets the step
         run._local_step = step
 
 
 class _RunRule(SnapshotRule):
+    """Only the library can make a run, so the warm-up's instance is replaced and not attached."""
+
+    why_rest_is_left_out = WHY_LEFT_OUT
+
     def __init__(self, runs: WandbRuns, cls: type) -> None:
         self._runs, self._cls = runs, cls
 

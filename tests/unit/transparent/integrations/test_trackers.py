@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.transparent.trackers import wandb_log, wandb_runs
+from keepstep.transparent.integrations.wandb import runs, transaction_log
 from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_records, wandb_rows
 
 pytestmark = pytest.mark.slow
@@ -19,29 +19,31 @@ ROOT = Path(__file__).resolve().parents[4]
 # The script defines `log(step)`. The rank dies after it has logged step 5, with step 4 committed.
 DRIVER = """
 import ast, os, signal, sys, time
-from keepstep.transparent import sandbox
+from keepstep.transparent import notices, sandbox
 replacement = sys.argv[1] == "replacement"
 if replacement:
     sandbox.enter()
-from keepstep.transparent import trackers
-trackers.install()
+from keepstep.transparent.external import service
+from keepstep.transparent.integrations import catalog
+catalog.watch()
 {script}
 log(0)
 if replacement:
     log(100)
-    state = type(trackers.capture())(ast.literal_eval(open("state").read()))
+    state = type(service.capture())(ast.literal_eval(open("state").read()))
     sandbox.leave()
-    trackers.restore(state)
+    service.attach(state)
     for step in range(5, 8):
         log(step)
-        trackers.capture()
+        service.capture()
     finish()
+    assert not notices.take_unsent()
 else:
     for step in range(1, 5):
         log(step)
-        state = trackers.capture()
+        state = service.capture()
     with open("state", "w") as file:
-        file.write(repr(state.states))
+        file.write(repr(state.description))
     log(5)
     before_kill()
     os.killpg(0, signal.SIGKILL)
@@ -99,7 +101,7 @@ def test_tensorboard_and_log_files_have_each_step_once(tmp_path):
 def test_wandb_continues_one_offline_run(tmp_path, call, stride, flushed):
     script = f"""
         import glob, wandb
-        from keepstep.transparent.trackers import wandb_log
+        from keepstep.transparent.integrations.wandb import transaction_log
         from wandb.proto.wandb_internal_pb2 import Record
         wandb.init(project="test", config={{"rate": 0.1}})
         def log(step):
@@ -108,7 +110,7 @@ def test_wandb_continues_one_offline_run(tmp_path, call, stride, flushed):
                 wandb.config.late = True
         def before_kill():
             (path,) = glob.glob("wandb/offline-*/*.wandb")
-            while {flushed} and not any(Record.FromString(r).history.step.num == 5 for r in wandb_log.read(path)):
+            while {flushed} and not any(Record.FromString(r).history.step.num == 5 for r in transaction_log.read(path)):
                 time.sleep(0.1)
         def finish():
             assert dict(wandb.config) == {{"rate": 0.1, "late": True}}
@@ -126,8 +128,8 @@ def test_wandb_in_the_sandbox_does_not_connect_to_its_server(tmp_path):
     code = """if True:
         from keepstep.transparent import sandbox
         sandbox.enter()
-        from keepstep.transparent import trackers
-        trackers.install()
+        from keepstep.transparent.integrations import catalog
+        catalog.watch()
         import wandb
         wandb.login(key="0" * 40)
         run = wandb.init(mode="online", id="run", resume="must")
@@ -145,23 +147,23 @@ def test_wandb_in_the_sandbox_does_not_connect_to_its_server(tmp_path):
     assert not (tmp_path / "wandb").exists()
 
 
-def test_wandb_log_keeps_records_across_blocks_and_stops_at_damage(tmp_path):
+def test_transaction_log_keeps_records_across_blocks_and_stops_at_damage(tmp_path):
     records = [bytes([size % 251]) * size for size in (32768 - 17, 0, 100_000, 5, 40_000)]
     with open(path := tmp_path / "run.wandb", "wb") as file:
         file.write(b":W&B\xe1\xbe\x00")
         for record in records:
-            wandb_log.append(file, record)
-    assert list(wandb_log.read(str(path))) == records
-    assert list(wandb_log.read(str(path), 2)) == records[3:]
+            transaction_log.append(file, record)
+    assert list(transaction_log.read(str(path))) == records
+    assert list(transaction_log.read(str(path), 2)) == records[3:]
     os.truncate(path, path.stat().st_size - 1)
-    assert list(wandb_log.read(str(path))) == records[:-1]
+    assert list(transaction_log.read(str(path))) == records[:-1]
 
 
 def test_wandb_rows_beyond_the_limit_get_one_warning(capsys):
     online = SimpleNamespace(_settings=SimpleNamespace(_offline=False))
-    recent = wandb_runs._Run(online, "")
+    recent = runs._Run(online, "")
     for step in range(4):
-        recent.remember(step, True, bytes(wandb_runs.MAX_RECENT_BYTES // 4))
+        recent.remember(step, True, bytes(runs.MAX_RECENT_BYTES // 4))
     assert not capsys.readouterr().err
     for step in range(4, 9):
         recent.remember(step, True, b"row")

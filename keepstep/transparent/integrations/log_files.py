@@ -7,25 +7,27 @@ from collections.abc import Iterator
 from itertools import compress, repeat
 from typing import Any
 
-from keepstep.patching.patches import Patches
+from keepstep.transparent.external.api import ExternalResource
+from keepstep.transparent.external.service import integration_for
 
 
-class LogFiles:
+class LogFiles(ExternalResource):
     """Handlers are matched by their logger and their position in it."""
 
-    def __init__(self, module: object, patches: Patches) -> None:
-        pass
+    module = "logging"
+    consequence = "a replacement may write its log to other files"
+    _targets = ("FileHandler",)
 
-    def capture(self) -> tuple[Any, ...]:
+    def describe_library(self) -> tuple[Any, ...]:
         return tuple(
             (name, position, handler.baseFilename, handler.level, *_format(handler))
             for name, position, handler in _file_handlers()
         )
 
-    def restore(self, state: tuple[Any, ...]) -> None:
+    def attach_library(self, description: tuple[Any, ...] | None) -> None:
         handlers = {(name, position): handler for name, position, handler in _file_handlers()}
         known = {handler.baseFilename: handler for handler in handlers.values()}
-        for name, position, path, level, line, date in state:
+        for name, position, path, level, line, date in description or ():
             if (handler := handlers.get((name, position))) is None:  # added after the first step
                 if (handler := known.get(path)) is None:
                     handler = known[path] = logging.FileHandler(path, delay=True)
@@ -61,3 +63,8 @@ def _format(handler: logging.Handler) -> tuple[str | None, str | None]:
     if type(formatter) is logging.Formatter and type(formatter._style) is logging.PercentStyle:
         return formatter._fmt, formatter.datefmt
     return None, None
+
+
+INTEGRATIONS = (
+    integration_for(LogFiles, name="logging", purpose="A replacement appends to the lost rank's log files."),
+)
