@@ -21,6 +21,7 @@ from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.samplers import NO_BATCH
+from keepstep.patching.patches import Patches
 from keepstep.worker.groups.gloo import keep_until_exit
 from keepstep.worker.session import spare_start
 
@@ -85,8 +86,8 @@ class PlainLoop:
         self._index = 0
         self._in_iteration = False
         self._hook = register_optimizer_step_post_hook(self._after_update)
-        self._scaled_step = torch.amp.GradScaler.step
-        torch.amp.GradScaler.step = self._counted(self._scaled_step)  # type: ignore[method-assign]
+        self._patches = Patches()
+        self._patches.assign(torch.amp.GradScaler, "step", self._counted(torch.amp.GradScaler.step))
 
     def _iterate(self, loader: Any, epochs: int | None) -> Iterator[Any]:
         epoch, set_epoch = 0, epoch_setter(loader)
@@ -121,7 +122,7 @@ class PlainLoop:
             yield from self._steps()
         finally:
             self._hook.remove()
-            torch.amp.GradScaler.step = self._scaled_step  # type: ignore[method-assign]
+            self._patches.remove()
 
     def _steps(self) -> Iterator[PlainStep]:
         number = 0

@@ -15,6 +15,7 @@ from keepstep.model_aware.collectives.interrupt import EarlyExit
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.state.registry import Protected
+from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import describe_setup_failure
@@ -49,7 +50,9 @@ def connect_new_group(session: Session, group: Any) -> None:
 
 def guard_new_groups(session: Session) -> None:
     """Apply `group_setup` to each group that PyTorch builds, after it has checked the script's arguments."""
-    c10d._new_process_group_helper = group_setup(session)(c10d._new_process_group_helper)
+    torch_patches.assign(
+        c10d, "_new_process_group_helper", group_setup(session)(c10d._new_process_group_helper)
+    )
 
 
 def inside_optimizer_step() -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
+import inspect
 import os
+import pkgutil
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -105,3 +107,16 @@ def locate(target: str) -> tuple[Any, str]:
     except (KeyError, AttributeError):
         raise LookupError(f"it has no {module}.{path}") from None
     return owner, name
+
+
+def lazy_installer(name: str) -> Callable[[ModuleType, Patches], object]:
+    """Return an `Adapter.install` that imports `module:function` only when it runs, so that this may import torch."""
+    return lambda module, patches: pkgutil.resolve_name(name)(module, patches)
+
+
+def require_attributes(cls: Any, *names: str) -> None:
+    """Raise LookupError unless the constructor of `cls` mentions these attributes, which only instances have."""
+    mentioned = inspect.unwrap(cls.__init__).__code__.co_names
+    for name in names:
+        if name not in mentioned:
+            raise LookupError(f"its {cls.__name__} has no attribute {name}")

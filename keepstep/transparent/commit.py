@@ -15,6 +15,7 @@ from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.errors import ProtectionError
+from keepstep.transparent import library_limits
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
@@ -24,7 +25,6 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
-from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
 from keepstep.transparent.tensors.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
@@ -348,7 +348,7 @@ class CommitCoordinator:
             if (
                 reason := self._script.heap.why_unverified()
                 or self._script.tensors.why_unverified()
-                or autotuning.reason()
+                or library_limits.why_unverified()
             ):
                 self._census.withhold(reason)
             self._census.after_capture()

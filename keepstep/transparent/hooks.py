@@ -24,13 +24,11 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from keepstep.errors import ProtectionError
-from keepstep.patching.patches import Patches
-from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors
+from keepstep.patching.pytorch import torch_patches
+from keepstep.transparent import collectives, cpython, launch, library_limits, loaders, sandbox, tensors
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
-from keepstep.transparent.collectives import foreign
 from keepstep.transparent.integrations import catalog
-from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.tensors import traits, zero
 from keepstep.transparent.warmup import Restored
@@ -154,7 +152,7 @@ class _Hooks:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
             observer.unsupported(IN_GRAPH)
             return original(optimizer, *args, **kwargs)
-        if reason := foreign.reason():
+        if reason := library_limits.why_unprotected():
             observer.unsupported(reason)
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
         if CommitPoint(optimizer, caller).initializes_state_from_c():
@@ -261,9 +259,9 @@ def _why_self_test_fails(part: SelfTestPart) -> str | None:
 def _fix_composable_keys() -> None:
     """FSDP2 keeps its state in attributes with random names, which must be equal in a rank and its replacement."""
     with contextlib.suppress(ImportError):
-        variables = vars(importlib.import_module("torch.distributed._composable.contract"))
-        for name in variables.keys() & {"STATE_KEY", "REGISTRY_KEY"}:
-            variables[name] = f"__composable_api_{name.lower()}"
+        contract = importlib.import_module("torch.distributed._composable.contract")
+        for name in vars(contract).keys() & {"STATE_KEY", "REGISTRY_KEY"}:
+            torch_patches.assign(contract, name, f"__composable_api_{name.lower()}")
 
 
 def _start_worker(backend: str | None) -> ScriptObserver:
@@ -286,29 +284,36 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     global _hooks
     if _hooks is not None or not dist.is_available():
         return
-    missing = torch_internals.missing_required()
+    missing = torch_internals.missing_required(also=torch_internals.TRANSPARENT)
     if reason := torch_internals.explain(missing) if missing else cpython.self_test():
         raise ProtectionError(reason)
     if failure := _why_self_test_fails(TRANSPARENT_PART):
         raise ProtectionError(failure)
+    hooks = _Hooks(factory)
+    try:
+        _patch_torch(hooks)
+    except Exception as error:
+        torch_patches.remove()
+        raise ProtectionError(f"PyTorch {torch.__version__} cannot be patched: {error!r}") from error
+    _hooks = hooks
     if not sandbox.active():
         sandbox.record_start()
-    hooks = _hooks = _Hooks(factory)
-    Patches().assign_everywhere(c10d.init_process_group, hooks.wrap_init(c10d.init_process_group))
+    catalog.install()
+
+
+def _patch_torch(hooks: _Hooks) -> None:
+    torch_patches.assign_everywhere(c10d.init_process_group, hooks.wrap_init(c10d.init_process_group))
     with_step_hooks = Optimizer.profile_hook_step
 
     def profile_hook_step(original: Callable[..., Any]) -> Callable[..., Any]:
         return with_step_hooks(hooks.wrap_step(original))
 
-    Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
+    torch_patches.assign(Optimizer, "profile_hook_step", staticmethod(profile_hook_step))
     _fix_composable_keys()
     collectives.install()
     tensors.install()
     loaders.install(launch.applies)
-    foreign.install()
-    autotuning.install()
     cuda_rules.count_graph_captures()
-    catalog.install()
 
 
 def script_ended(succeeded: bool) -> None:

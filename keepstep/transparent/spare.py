@@ -15,6 +15,7 @@ from typing import Any
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
 from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
+from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
@@ -119,7 +120,8 @@ def wait_before_cuda_init() -> None:
 
     def wait_and_initialize() -> None:
         rank_environment.await_final()
-        cuda._lazy_init = initialize
+        patches.remove()
         initialize()
 
-    cuda._lazy_init = wait_and_initialize
+    patches = Patches()
+    patches.assign(cuda, "_lazy_init", wait_and_initialize)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.transparent import preparation, sandbox
+from keepstep.transparent import compiler_loading, sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
@@ -45,7 +45,7 @@ class WarmUp:
     def arrive(self, point: CommitPoint) -> Captured:
         """Capture this process's own state, which a restore is matched against."""
         self._step, self._obstacles = self._step + 1, None
-        preparation.publish_compiler_settings()
+        compiler_loading.publish_compiler_settings()
         captured = self._script.capture(point, self._step)
         self._site = captured.state.site
         return captured

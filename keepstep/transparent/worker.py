@@ -14,7 +14,7 @@ from keepstep.core.events import CensusTaken, LimitsNoticed, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import notices, preparation, sandbox
+from keepstep.transparent import compiler_loading, notices, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import start
@@ -203,7 +203,7 @@ class TransparentWorker:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
         self._report_notices()
         self._saver.inspect(point)
-        preparation.publish_compiler_settings()
+        compiler_loading.publish_compiler_settings()
         if has_current_context():  # the hooks have selected the optimizer's GPU, if it has one
             gpu = torch.device("cuda", torch.cuda.current_device())
             if self._session.gpu not in (None, gpu):

@@ -122,7 +122,7 @@ def test_rank_that_has_not_loaded_the_state_warns(make, capsys):
 def test_worker_of_another_loader_names_the_flag_for_the_unpatched_library(make, monkeypatch):
     with patched():
         dataset = make()
-    monkeypatch.setattr("keepstep.transparent.loaders.mosaic.get_worker_info", object)
+    monkeypatch.setattr("keepstep.transparent.integrations.mosaic.datasets.get_worker_info", object)
     with pytest.raises(KeepstepError, match="--no-transparent"):
         next(iter(dataset))
 

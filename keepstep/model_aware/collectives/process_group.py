@@ -40,6 +40,7 @@ from keepstep.model_aware.collectives.work import (
     result_of,
     wait_for_completion,
 )
+from keepstep.patching.pytorch import torch_patches
 from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
 from keepstep.worker.groups import c10d_compat, fake_collectives
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest, names_in, nccl_name_among
@@ -395,4 +396,4 @@ def _make_every_group_elastic() -> None:
         finally:
             _named_nccl.reset(token)
 
-    c10d._new_group_with_tag = new_group
+    torch_patches.assign(c10d, "_new_group_with_tag", new_group)

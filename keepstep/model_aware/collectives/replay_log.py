@@ -22,7 +22,7 @@ import torch
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.errors import UsageError, WireError
-from keepstep.patching.patches import Patches
+from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.tensors import storage_key
 
@@ -242,4 +242,4 @@ def patch_broadcast_object_list(setup_log: Callable[[], ReplayLog | None]) -> No
             object_list[:] = [c10d._tensor_to_object(part, part.numel(), None) for part in parts]
 
     broadcast_object_list._keepstep = True  # type: ignore[attr-defined]
-    Patches().assign_everywhere(original, broadcast_object_list)
+    torch_patches.assign_everywhere(original, broadcast_object_list)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import torch
 
+from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.work import WaitTimer
 
 if TYPE_CHECKING:
@@ -140,8 +141,10 @@ def install(session: ModelAwareSession, barrier: CommitBarrier, device: Any = to
     barrier._reduce = waits.around(barrier._reduce)  # type: ignore[method-assign]
     if device is torch.cuda:
         wait_event = device.Stream.wait_event
-        device.Stream.wait_event = lambda stream, event: waits.on_stream(
-            lambda: wait_event(stream, event), stream
+        torch_patches.assign(
+            device.Stream,
+            "wait_event",
+            lambda stream, event: waits.on_stream(lambda: wait_event(stream, event), stream),
         )
     for group in session.groups:
         group.wait_for = waits.around(group.wait_for)  # type: ignore[method-assign]

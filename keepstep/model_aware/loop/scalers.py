@@ -14,6 +14,7 @@ import torch
 
 from keepstep.model_aware.state.registry import Protected
 from keepstep.model_aware.validation.update_inputs import UNREGISTERED_MESSAGE
+from keepstep.patching.pytorch import torch_patches
 
 
 class Scalers:
@@ -46,7 +47,7 @@ class Scalers:
             reach()
             return result
 
-        torch.amp.GradScaler.step = scaled_step  # type: ignore[method-assign, assignment]
+        torch_patches.assign(torch.amp.GradScaler, "step", scaled_step)
 
     def forget_step(self) -> None:
         """Before a retry, clear each scaler's record that this step's gradients were already unscaled."""

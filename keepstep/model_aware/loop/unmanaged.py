@@ -17,6 +17,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from keepstep.core.job.protection.self_checks import LOOP
 from keepstep.model_aware.parallel import resets
+from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.reports import ReportWriter
 
@@ -51,7 +52,8 @@ def track_joins() -> None:
         _open_joins.discard(join)
         return original_exit(join, *exception)
 
-    Join.__enter__, Join.__exit__ = enter_join, exit_join  # type: ignore[method-assign]
+    torch_patches.assign(Join, "__enter__", enter_join)
+    torch_patches.assign(Join, "__exit__", exit_join)
 
 
 class UnmanagedUpdates:

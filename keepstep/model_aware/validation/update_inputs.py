@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from keepstep.errors import UsageError
 from keepstep.model_aware.state.optimizers import optimizer_parts
 from keepstep.model_aware.state.registry import Protected
+from keepstep.patching.pytorch import torch_patches
 
 UNREGISTERED_MESSAGE = (
     "{what} is not protected: its state would be lost if its rank failed. Register it: "
@@ -40,7 +41,7 @@ def track_schedulers() -> None:
         return instance
 
     if LRScheduler.__new__ is object.__new__:
-        LRScheduler.__new__ = staticmethod(make)  # type: ignore[method-assign, assignment]
+        torch_patches.assign(LRScheduler, "__new__", staticmethod(make))
 
 
 class RegistrationChecker:

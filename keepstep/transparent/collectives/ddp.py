@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.collectives.connections.direct import DirectWork
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.scratch import copy_all
@@ -96,7 +97,9 @@ class Reducers:
     def install(self) -> None:
         """Patch DDP, before the script constructs a wrapper."""
         for name in ("_ddp_init_helper", "_update_process_group"):
-            setattr(DistributedDataParallel, name, self._then_track(getattr(DistributedDataParallel, name)))
+            torch_patches.assign(
+                DistributedDataParallel, name, self._then_track(getattr(DistributedDataParallel, name))
+            )
         _accept_pending_works()
 
     def _then_track(self, original: Any) -> Any:
@@ -171,5 +174,5 @@ def _accept_pending_works() -> None:
         else:
             register_builtin(wrapper, kind)
 
-    dist.Reducer._set_forward_pass_work_handle = set_forward_pass_work_handle  # type: ignore[method-assign, assignment]
-    DistributedDataParallel._register_builtin_comm_hook = register_builtin_comm_hook  # type: ignore[method-assign]
+    torch_patches.assign(dist.Reducer, "_set_forward_pass_work_handle", set_forward_pass_work_handle)
+    torch_patches.assign(DistributedDataParallel, "_register_builtin_comm_hook", register_builtin_comm_hook)

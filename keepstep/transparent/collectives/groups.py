@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.patching.patches import Patches
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.collectives import channels
 from keepstep.worker.groups import c10d_compat
 from keepstep.worker.groups.backend_names import NcclRequest, nccl_name_among
@@ -256,7 +256,7 @@ def replace_backends(
         return group, store
 
     register_backend(create_group, ["cpu", "cuda"])
-    c10d._new_process_group_helper = new_process_group  # type: ignore[assignment]
+    torch_patches.assign(c10d, "_new_process_group_helper", new_process_group)
     c10d_compat.install(LoggedGroup)
 
 
@@ -274,7 +274,7 @@ def patch_set_timeout() -> None:
             original(timeout, group)
 
     set_pg_timeout._sets_logged_groups = True  # type: ignore[attr-defined]
-    Patches().assign_everywhere(original, set_pg_timeout)
+    torch_patches.assign_everywhere(original, set_pg_timeout)
 
 
 def patch_split_group() -> None:
@@ -302,4 +302,4 @@ def patch_split_group() -> None:
         )
 
     split_group._creates_groups = True  # type: ignore[attr-defined]
-    Patches().assign_everywhere(original, split_group)
+    torch_patches.assign_everywhere(original, split_group)

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.patching.patches import Patches
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.collectives.groups import LoggedGroup
 
 # The byte after the objects. A warm-up that has no recorded result leaves it at zero.
@@ -51,7 +51,7 @@ def install() -> None:
                 object_list[at] = c10d._tensor_to_object(part, part.numel(), resolved, *more, **options)
 
     broadcast_object_list._adopts_result = True  # type: ignore[attr-defined]
-    Patches().assign_everywhere(original, broadcast_object_list)
+    torch_patches.assign_everywhere(original, broadcast_object_list)
 
 
 def _exchange(parts: list[torch.Tensor] | None, count: int, group: Any, root: int) -> list[torch.Tensor]:

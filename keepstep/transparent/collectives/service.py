@@ -20,6 +20,7 @@ from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, must_restart
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.collectives import channels, objects
 from keepstep.transparent.collectives.async_saves.saves import AsyncSaves
 from keepstep.transparent.collectives.connections.agreement import Agreement, agree
@@ -203,8 +204,8 @@ class Collectives:
 
             return synchronize
 
-        torch.cuda.synchronize = extended(torch.cuda.synchronize)
-        torch.accelerator.synchronize = extended(torch.accelerator.synchronize)
+        torch_patches.assign(torch.cuda, "synchronize", extended(torch.cuda.synchronize))
+        torch_patches.assign(torch.accelerator, "synchronize", extended(torch.accelerator.synchronize))
 
     def _supports(self, backends: set[str]) -> bool:
         supported = SUPPORTED_BACKENDS if self._session.device_type == "cuda" else {"gloo"}

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
-from keepstep.transparent import loaders, preparation, sandbox
+from keepstep.transparent import compiler_loading, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
@@ -107,7 +107,7 @@ class DrillRunner:
             self._script = ScriptState(Heap(tensors), tensors, collectives)
             self._warm_up = WarmUp(self._script)
             with contextlib.suppress(Exception):  # a spare reports that
-                preparation.load_compiler()  # as early as a spare, so that the drill covers it
+                compiler_loading.load_compiler()  # as early as a spare, so that the drill covers it
             collectives.on_diverged = self._on_diverged
             sandbox.load_history(self._case.first.route.files)
             collectives.load_results(self._case.first.route.setup_results)

@@ -40,12 +40,15 @@ def memory_checksum(address: int, size: int) -> int:
     return zlib.crc32(b"".join([ctypes.string_at(start, BLOCK_BYTES) for start in starts]))
 
 
-def batch_checksum(batch: object) -> int:
-    """Return a checksum of a batch's arrays, numbers and strings. Other objects count by their attributes."""
+def batch_checksum(batch: object) -> int | None:
+    """Return a checksum of a batch's arrays, numbers and strings, or None if it cannot be read.
+
+    Other objects count by their attributes.
+    """
     try:
         return _batch_checksum(batch)
     except Exception:  # an unusual object must not stop the training
-        return 0
+        return None
 
 
 def _batch_checksum(batch: object) -> int:
@@ -80,6 +83,6 @@ def _array_checksum(array: Any) -> int:
     if (memory := memory_of(array)) is None:
         is_tensor = type(array) is torch.Tensor
         if (array.numel() if is_tensor else array.size) > MAX_GATHERED_ITEMS:
-            return _array_checksum(array[0]) if array.ndim > 1 else 0
+            return _array_checksum(array[0] if array.ndim > 1 else array[:MAX_GATHERED_ITEMS])
         return _array_checksum(array.contiguous() if is_tensor else array.copy())
     return memory_checksum(*memory)

@@ -1,4 +1,4 @@
-"""Makes new multi-process iterators start their workers through a `WorkerPool`, and streams restorable."""
+"""Makes new multi-process iterators start their workers through a `WorkerPool`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from keepstep.patching.patches import Patches
-from keepstep.transparent.loaders import arrow, mosaic, streams
+from keepstep.patching.pytorch import torch_patches
+from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
@@ -31,22 +31,18 @@ ITERATORS = frozenset(
 def install(applies: Callable[[], bool] = lambda: True) -> None:
     """Patch the iterators of PyTorch and, whenever it is imported, torchdata. `applies` is asked per iterator."""
     register_rule(WorkerPool, SourceRule())
-    register_rule(streams.Stream, SourceRule())
     register_rule(Handle, HandleRule())
     register_rule("multiprocessing.context.BaseContext", ContextRule())
     register_rule(SharedValue, SharedValueRule())
-    Patches().on_import(
-        {library.MODULE: functools.partial(library.patch, applies=applies) for library in (streams, mosaic)}
-    )
-    arrow.install(lambda: streams.in_worker or applies())
+    scope.in_rank = applies
 
     def on_subclass(cls: type, /, **options: Any) -> None:
         super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[misc]
-        _patch(cls, applies)
+        _patch(cls)
 
-    _BaseDataLoaderIter.__init_subclass__ = classmethod(on_subclass)  # type: ignore[assignment,method-assign]
+    torch_patches.assign(_BaseDataLoaderIter, "__init_subclass__", classmethod(on_subclass))
     for cls in _subclasses(_BaseDataLoaderIter):
-        _patch(cls, applies)
+        _patch(cls)
 
 
 def _subclasses(cls: type) -> Iterator[type]:
@@ -56,7 +52,7 @@ def _subclasses(cls: type) -> Iterator[type]:
         yield from _subclasses(subclass)
 
 
-def _patch(cls: Any, applies: Callable[[], bool]) -> None:
+def _patch(cls: Any) -> None:
     if f"{cls.__module__}.{cls.__qualname__}" not in ITERATORS:
         return
     # An iterator of an unknown version stays as it is, and snapshots report its processes as a problem.
@@ -71,7 +67,7 @@ def _patch(cls: Any, applies: Callable[[], bool]) -> None:
         is_standard = (
             context is torch.multiprocessing or type(context).__module__ == "multiprocessing.context"
         )
-        if not is_standard or not applies():
+        if not is_standard or not scope.in_rank():
             original(self, loader, *args, **kwargs)
             return
         device = _pin_device(loader)
@@ -85,7 +81,7 @@ def _patch(cls: Any, applies: Callable[[], bool]) -> None:
         assert pool.processes is not None
         pool.processes.watch()
 
-    cls.__init__ = init
+    torch_patches.assign(cls, "__init__", init)
 
 
 def _pin_device(loader: Any) -> str | None:

@@ -10,7 +10,7 @@ from keepstep.transparent.loaders.packing import pack, unpack
 
 CHUNK_ENTRIES = 128
 
-Entry = tuple[bytes, int]  # a packed message, and the checksum of the worker's reply
+Entry = tuple[bytes, int | None]  # a packed message, and the checksum of the worker's reply
 
 
 class Receipt(NamedTuple):
@@ -27,7 +27,7 @@ class Receipt(NamedTuple):
 
     worker: int
     key: Any
-    checksum: int
+    checksum: int | None
     work_s: float
     ended: bool
     checkpoint: bytes | None

@@ -4,34 +4,57 @@ from __future__ import annotations
 
 import multiprocessing
 import sys
-from typing import Any
+from typing import Any, Protocol
 
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
-from keepstep.transparent.loaders.streams import Stream
 from keepstep.transparent.snapshot import SnapshotRule
 
-_restored: list[WorkerPool | Stream] = []
+
+class DataSource(Protocol):
+    """A pool of loader workers or a library's stream, which a restore starts again at the recorded position."""
+
+    @property
+    def finished(self) -> bool: ...
+
+    def capture(self) -> object: ...
+
+    def omission(self) -> str: ...
+
+    def restore(self, state: Any) -> None: ...
+
+    def resume(self) -> None: ...
+
+    def catch_up(self) -> str: ...
 
 
-class SourceRule(SnapshotRule):
+_restored: list[DataSource] = []
+
+
+class LoaderRule(SnapshotRule):
+    """The base of the rules for the parts of loaders and datasets."""
+
+    why_rest_is_left_out = "workers, queues and readers are started again at the recorded position"
+
+
+class SourceRule(LoaderRule):
     """Always builds a new pool or stream. The replacement's own was started in the sandbox, at another position."""
 
-    def capture(self, obj: WorkerPool | Stream) -> object:
+    def capture(self, obj: DataSource) -> object:
         return obj.capture()
 
-    def omission(self, obj: WorkerPool | Stream) -> str:
+    def omission(self, obj: DataSource) -> str:
         return obj.omission()
 
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
         return cls()
 
-    def restore(self, obj: WorkerPool | Stream, state: Any) -> None:
+    def restore(self, obj: DataSource, state: Any) -> None:
         obj.restore(state)
         _restored.append(obj)
 
 
-class HandleRule(SnapshotRule):
+class HandleRule(LoaderRule):
     def capture(self, obj: Handle) -> object:
         return obj.pool, obj.number
 
@@ -42,7 +65,7 @@ class HandleRule(SnapshotRule):
         obj.pool, obj.number = state
 
 
-class ContextRule(SnapshotRule):
+class ContextRule(LoaderRule):
     """A loader's `multiprocessing_context`, which is one of a few singletons."""
 
     constant = True
@@ -71,7 +94,8 @@ def after_restore() -> str:
     workers have repeated their last batches, because the script may then change memory that it shares with them.
     """
     # Workers first, so that they catch up while the streams are read.
-    sources = sorted((one for one in _restored if not one.finished), key=lambda one: isinstance(one, Stream))
+    sources = [source for source in _restored if not source.finished]
+    sources.sort(key=lambda source: not isinstance(source, WorkerPool))
     _restored.clear()
     try:
         for source in sources:

@@ -64,6 +64,8 @@ def merge(values: Mapping[str, Versioned]) -> None:
 
 
 class SharedValueRule(SnapshotRule):
+    why_rest_is_left_out = "the key and the entry are all its state"
+
     def capture(self, obj: SharedValue) -> object:
         return obj.key, obj.entry
 

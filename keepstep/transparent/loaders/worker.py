@@ -12,7 +12,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
-from keepstep.transparent.loaders import shared_values, streams
+from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
@@ -54,7 +54,7 @@ def run_worker(
     loop: Callable[..., None], arguments: tuple[Any, ...], number: int, queues: Any, progress: Any
 ) -> None:
     """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
-    streams.in_worker = True
+    scope.in_worker = True
     requests, results, done = queues
     channel = _Channel(
         number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)
@@ -76,7 +76,7 @@ class _Channel:
         self._checkpoint: bytes | None = None
         self._obstacle = self._doubt = ""
         self._has_request = self._is_open = self._ended = self._opening_ended = False
-        self._checksum = 0
+        self._checksum: int | None = 0
         self._started_s = time.monotonic()
         self._unsaved_s = self._rationed_s = 0.0
         self._unsaved_messages = self._epoch_batches = 0
@@ -160,8 +160,12 @@ class _Channel:
             yield unpack(message)
             self._compare(checksum)
 
-    def _compare(self, checksum: int) -> None:
-        if checksum != self._checksum and not self._doubt:
+    def _compare(self, checksum: int | None) -> None:
+        if self._doubt:
+            return
+        if checksum is None or self._checksum is None:
+            self._doubt = "a batch that it repeated could not be compared"
+        elif checksum != self._checksum:
             self._doubt = (
                 "a batch that it repeated came out differently. The dataset depends on an unseeded generator, the "
                 "clock, changed files or the state of a library"

@@ -15,6 +15,9 @@ _PACKAGE = "keepstep.transparent."
 #: Stored name -> today's, both within the package. A row names a module, or one class or function with its module.
 _MOVED = {
     "trackers.registry.TrackerState": "external.binding.ResourceState",
+    "loaders.arrow": "integrations.pyarrow.readers",
+    "loaders.mosaic": "integrations.mosaic.datasets",
+    "loaders.streams": "integrations.hf_datasets.streams",
     **{
         f"collectives.{name}": f"collectives.operations.{name}"
         for name in ("buckets", "calls", "log", "results", "scratch", "work")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from types import ModuleType
 
@@ -10,7 +10,6 @@ from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import cpu_adam
 from keepstep.transparent.tensors.slots import INLINE_BYTES, StorageEntry
 from keepstep.transparent.tensors.traits import parameters_of
 
@@ -77,14 +76,20 @@ def uncarried(what: str) -> NoReplica:
     )
 
 
+#: An integration's function returns whether it carries an optimizer's state in a native module to a replacement.
+native_state_carriers: list[Callable[[Optimizer, ModuleType], bool]] = []
+
+
 def native_state(optimizers: Iterable[Optimizer]) -> str | None:
     """Return why an optimizer may have state that no snapshot holds.
 
-    Such state may change the rounding too rarely for a drill to notice. See `cpu_adam`.
+    Such state may change the rounding too rarely for a drill to notice.
     """
     for optimizer in optimizers:
         for name, value in vars(optimizer).items():
-            if _is_native_module(value) and not cpu_adam.is_carried(optimizer, value):
+            if _is_native_module(value) and not any(
+                carries(optimizer, value) for carries in native_state_carriers
+            ):
                 return f"{type(optimizer).__name__}.{name} is a native module, whose state no snapshot holds"
             # Without a GPU, DeepSpeed's FusedAdam runs on C++ objects that all its instances share.
             if name == "multi_tensor_adam" and any(tensor.is_cpu for tensor in parameters_of(optimizer)[:1]):

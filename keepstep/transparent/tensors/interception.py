@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.jit._builtins import _find_builtin, _register_builtin
 
-from keepstep.patching.patches import Patches
+from keepstep.patching.pytorch import torch_patches
 
 _OPERATORS = "setitem iadd isub imul itruediv ifloordiv imod ipow iand ior ixor ilshift irshift"
 # These change how a tensor views its storage, or its flags, and leave the bytes alone.
@@ -111,11 +111,11 @@ def install() -> None:
     names |= {f"__{name}__" for name in _OPERATORS.split()}
     for name in names.difference(_METADATA.split()):
         if hasattr(original := getattr(Tensor, name, None), "__get__"):
-            setattr(Tensor, name, _WritingMethod(original))
+            torch_patches.assign(Tensor, name, _WritingMethod(original))
     _never_compile(_WritingMethod.__get__)
     for name in dir(torch):
         if name.startswith("_foreach_") and name.endswith("_"):
-            setattr(torch, name, _announcing(getattr(torch, name)))
-    Patches().on_import({"torch._dynamo.variables.tensor": _show_originals})
+            torch_patches.assign(torch, name, _announcing(getattr(torch, name)))
+    torch_patches.on_import({"torch._dynamo.variables.tensor": _show_originals})
     os.register_at_fork(after_in_child=_guarded.clear)
     atexit.register(_guarded.clear)

@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.tensors.traits import grouped_parameters, parameters_of
 from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
@@ -57,7 +58,7 @@ def track_optimizers() -> None:
         original(self, *args, **kwargs)
         _created.key(self)
 
-    Optimizer.__init__ = __init__  # type: ignore[method-assign]
+    torch_patches.assign(Optimizer, "__init__", __init__)
 
 
 def key_of(optimizer: Optimizer) -> int:

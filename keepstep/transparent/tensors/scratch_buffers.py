@@ -1,7 +1,7 @@
 """The buffers that a library overwrites after a commit point before it reads them. Nothing needs to keep their bytes.
 
 These are the largest tensors of a ZeRO job: each rank has the whole model's, and they change at every step. A kernel's
-reads cannot be observed, so they are listed here, by the method from which the library calls `optimizer.step()`. A drill
+reads cannot be observed, so integrations list them, by the method from which the library calls `optimizer.step()`. A drill
 runs with the stale bytes of its warm-up, and so fails if a release of the library does read them.
 """
 
@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from types import CellType, FrameType
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks
 
@@ -21,51 +20,18 @@ from keepstep.transparent.tensors.optimizers import updated_by
 
 SCRATCH = "scratch"  # the kind of such a storage's description
 
-_Buffers = Iterator[tuple[Tensor, Sequence[Tensor]]]  # each with the parts of it that are still needed
+ScratchBuffers = Iterator[tuple[Tensor, Sequence[Tensor]]]  # each with the parts of it that are still needed
 
 
-def _zero_weights(zero: Any, stepping: set[int]) -> _Buffers:
-    """ZeRO-1 and 2 copy each group's master weights into their own partition, and then gather all groups."""
-    masters = zero.single_partition_of_fp32_groups
-    current = [id(master) in stepping for master in masters].index(True)
-    for group, weights in enumerate(zero.bit16_groups_flat):
-        own = zero.parallel_partitioned_bit16_groups[group][dist.get_rank(zero.real_dp_process_group[group])]
-        yield weights, [own] if group < current else []
-
-
-def _zero_buckets(zero: Any, stepping: set[int]) -> _Buffers:
-    """ZeRO-3 has reduced its buckets, and the next backward pass fills them from the start."""
-    for bucket in zero.ipg_buckets.values():
-        if bucket.buffer is not None and not bucket.elements:
-            yield bucket.buffer, []
-
-
-def _megatron_gradients(optimizer: Any, stepping: set[int]) -> _Buffers:
-    """Megatron has reduced each bucket into this rank's shard of it, and clears the buffer before the next pass."""
-    if optimizer.ddp_config.reuse_grad_buf_for_mxfp8_param_ag:
-        return
-    for model in optimizer.model_chunks:
-        for buffer in (*model.buffers, *model.expert_parallel_buffers):
-            group = buffer.data_parallel_group
-            if group.size() > 1:
-                yield (
-                    buffer.grad_data,
-                    [bucket.grad_data.chunk(group.size())[group.rank()] for bucket in buffer.buckets],
-                )
-
-
-_CALLERS: dict[str, Callable[[Any, set[int]], _Buffers]] = {
-    "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer.step": _zero_weights,
-    "deepspeed.runtime.zero.stage3:DeepSpeedZeroOptimizer_Stage3.step": _zero_buckets,
-    "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.step_with_ready_grads": _megatron_gradients,
-}
+#: By `module:Class.method`: a function of that method's `self`, and of the ids of the parameters being updated.
+CALLERS: dict[str, Callable[[Any, set[int]], ScratchBuffers]] = {}
 
 
 def find(stack: Sequence[FrameType], optimizer: Optimizer) -> dict[int, list[tuple[int, int]]]:
     """Return the scratch storages at a commit point by id, each with the byte ranges that are still needed."""
     found: dict[int, list[tuple[int, int]]] = {}
     for frame in stack:
-        buffers = _CALLERS.get(f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
+        buffers = CALLERS.get(f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
         if buffers is None or _may_run_script(optimizer):
             continue
         (caller,) = cpython.read_slots(frame, 1)  # `f_locals` would keep deleted tensors alive

@@ -21,9 +21,9 @@ from torch.utils._pytree import tree_leaves
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import (
-    cpu_adam,
     findings,
     interception,
     memory,
@@ -81,9 +81,8 @@ def install() -> None:
     optimizers.track_optimizers()
     register_watched_classes()
     interception.install()
-    cpu_adam.install()
     for module in (torch.cuda, torch.accelerator):
-        module.empty_cache = _freeing_first(module.empty_cache)  # type: ignore[attr-defined]
+        torch_patches.assign(module, "empty_cache", _freeing_first(module.empty_cache))
 
 
 def _freeing_first(original: Callable[[], None]) -> Callable[[], None]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.tensors.zero import inner_optimizer
 
 _postponed: set[int] = set()  # ids of the optimizers whose broadcast waits for `broadcast`
@@ -49,7 +50,7 @@ def _patch() -> None:
         if id(self) not in _postponed:
             original(self)
 
-    zero._sync_params = _sync_params
+    torch_patches.assign(zero, "_sync_params", _sync_params)
 
 
 def postpone_broadcast(optimizer: Optimizer) -> None:

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.patching.patches import Patches
+from keepstep.patching.pytorch import torch_patches
 
 
 class BackendView:
@@ -54,5 +54,5 @@ def install(group_type: type[Any]) -> None:
             return resolved.monitored_barrier(timeout, wait_all_ranks)
         return barrier(group, timeout, wait_all_ranks)
 
-    c10d._check_p2p_op_list = check_and_group  # type: ignore[assignment]
-    Patches().assign_everywhere(barrier, monitored_barrier)
+    torch_patches.assign(c10d, "_check_p2p_op_list", check_and_group)
+    torch_patches.assign_everywhere(barrier, monitored_barrier)

@@ -20,6 +20,8 @@ from typing import Any
 
 from torch.utils.data._utils import signal_handling
 
+from keepstep.patching.pytorch import torch_patches
+
 STOPPING_S = 300.0  # a script that trains for longer after its handler has run is not going to stop
 
 _native: Any = sys.modules["_signal"]  # `signal` looks its functions up there at each call
@@ -134,7 +136,7 @@ def _protect_loader_workers() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         threading.Thread(target=_exit_when_terminated_by, args=(os.getppid(),), daemon=True).start()
 
-    module._set_worker_signal_handlers = set_worker_signal_handlers
+    torch_patches.assign(module, "_set_worker_signal_handlers", set_worker_signal_handlers)
 
 
 def _exit_when_terminated_by(parent: int) -> None:

@@ -17,8 +17,9 @@ from typing import Any
 
 import torch
 
+from keepstep.patching.pytorch import SUPPORTED_RELEASES
+
 SUPPORTED = "2.13"  # the recommended release
-SUPPORTED_RELEASES = ("2.9", "2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16")
 
 
 def release() -> str:
@@ -52,12 +53,14 @@ LOADERS = "restarting dead DataLoader workers"
 RETRY = "retrying a step"
 FSDP_RESET = "resetting FSDP2 after a lost step"
 NCCL = "replacing NCCL communicators"
+TRANSPARENT = "transparent mode"
 
 # Features that a job can be protected without, and the effect of disabling each.
 OPTIONAL_FEATURES = {
     FSDP_RESET: "jobs that use FSDP2 train unprotected",
     NCCL: "jobs on GPUs train unprotected",
     RERANK: "spares stay warm despite symmetric=True",
+    TRANSPARENT: "unmodified scripts train unprotected",
 }
 
 # Dotted name -> the feature that needs it. A name that cannot be resolved is missing.
@@ -140,6 +143,47 @@ INTERNALS: dict[str, str] = {
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._try_put_index": LOADERS,
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._reset": LOADERS,
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._shutdown_workers": LOADERS,
+    "torch._C._storage_id": TRANSPARENT,
+    "torch._C._has_storage": TRANSPARENT,
+    "torch._C._set_conj": TRANSPARENT,
+    "torch._C._set_neg": TRANSPARENT,
+    "torch._C._autograd._get_sequence_nr": TRANSPARENT,
+    "torch._C._distributed_c10d._create_work_from_future": TRANSPARENT,
+    "torch._C._dynamo.eval_frame.set_code_exec_strategy": TRANSPARENT,
+    "torch._C._dynamo.eval_frame._FrameAction": TRANSPARENT,
+    "torch._C._dynamo.eval_frame._FrameExecStrategy": TRANSPARENT,
+    "torch._disable_dynamo": TRANSPARENT,
+    "torch._foreach_copy_": TRANSPARENT,
+    "torch.Tensor._backward_hooks": TRANSPARENT,
+    "torch.Tensor._base": TRANSPARENT,
+    "torch.Tensor._make_subclass": TRANSPARENT,
+    "torch.UntypedStorage._cdata": TRANSPARENT,
+    "torch.accelerator.empty_cache": TRANSPARENT,
+    "torch.accelerator.synchronize": TRANSPARENT,
+    "torch.cuda._exchange_device": TRANSPARENT,
+    "torch.cuda._maybe_exchange_device": TRANSPARENT,
+    "torch.cuda.CUDAGraph.capture_begin": TRANSPARENT,
+    "torch.jit._builtins._find_builtin": TRANSPARENT,
+    "torch.jit._builtins._register_builtin": TRANSPARENT,
+    "torch.nn.parallel.DistributedDataParallel._ddp_init_helper": TRANSPARENT,
+    "torch.nn.parallel.DistributedDataParallel._register_builtin_comm_hook": TRANSPARENT,
+    "torch.optim.Optimizer.profile_hook_step": TRANSPARENT,
+    "torch.optim.optimizer._global_optimizer_post_hooks": TRANSPARENT,
+    "torch.utils._foreach_utils._foreach_supported_types": TRANSPARENT,
+    f"{_DIST}.Reducer._reset_state": TRANSPARENT,
+    f"{_DIST}.Reducer._set_forward_pass_work_handle": TRANSPARENT,
+    f"{_DIST}.distributed_c10d._canonicalize_group_rank": TRANSPARENT,
+    f"{_DIST}.distributed_c10d._get_process_group_store": TRANSPARENT,
+    f"{_DIST}.distributed_c10d._object_to_tensor": TRANSPARENT,
+    f"{_DIST}.distributed_c10d.split_group": TRANSPARENT,
+    f"{_LOADER}._utils.pin_memory._pin_memory_loop": TRANSPARENT,
+    f"{_LOADER}._utils.signal_handling._error_if_any_worker_fails": TRANSPARENT,
+    f"{_LOADER}._utils.signal_handling._set_SIGCHLD_handler": TRANSPARENT,
+    f"{_LOADER}._utils.signal_handling._set_worker_pids": TRANSPARENT,
+    f"{_LOADER}._utils.worker._IterableDatasetStopIteration": TRANSPARENT,
+    f"{_LOADER}._utils.worker._ResumeIteration": TRANSPARENT,
+    f"{_LOADER}._utils.worker._worker_loop": TRANSPARENT,
+    f"{_LOADER}.dataloader._BaseDataLoaderIter": TRANSPARENT,
 }
 
 if hasattr(torch.distributed, "ProcessGroupNCCL"):
@@ -231,9 +275,9 @@ def missing() -> list[Missing]:
     return found
 
 
-def missing_required() -> list[Missing]:
-    """Return the missing internals without which no job can be protected."""
-    return [piece for piece in missing() if piece.purpose not in OPTIONAL_FEATURES]
+def missing_required(*, also: str | None = None) -> list[Missing]:
+    """Return the missing internals without which no job can be protected, and those of the optional feature `also`."""
+    return [piece for piece in missing() if piece.purpose not in OPTIONAL_FEATURES or piece.purpose == also]
 
 
 def unavailable(feature: str) -> str | None:

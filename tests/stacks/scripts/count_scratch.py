@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from keepstep.transparent.integrations import catalog
 from keepstep.transparent.tensors import scratch_buffers
 
 
@@ -16,6 +17,7 @@ def count(optimizer, args, kwargs):
     Path(f"scratch-{os.environ['RANK']}.txt").write_text(str(len(found)))
 
 
+catalog.install()
 register_optimizer_step_pre_hook(count)
 del sys.argv[0]
 runpy.run_path(sys.argv[0])

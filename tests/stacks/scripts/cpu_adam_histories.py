@@ -5,7 +5,7 @@ import random
 import torch
 from deepspeed.ops.adam import DeepSpeedCPUAdam
 
-from keepstep.transparent.tensors import cpu_adam
+from keepstep.transparent.integrations import catalog
 
 
 def update(optimizer, step, betas, scale):
@@ -19,7 +19,7 @@ def update(optimizer, step, betas, scale):
 
 
 untracked = DeepSpeedCPUAdam([torch.zeros(8)])
-cpu_adam.install()
+catalog.install()
 active, spare = DeepSpeedCPUAdam([torch.zeros(8)]), DeepSpeedCPUAdam([torch.zeros(8)])
 random.seed(0)
 step, betas = 1, (0.9, 0.999)

@@ -34,7 +34,6 @@ from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.base import Description, Validity
 from keepstep.transparent.snapshot.layout import read_slot
 from keepstep.transparent.snapshot.modules import (
-    class_location,
     is_user_class,
     is_user_namespace,
     module_of,
@@ -56,7 +55,7 @@ def _names(module: str, names: str) -> list[str]:
     return [f"{module}.{name}" for name in names.split()]
 
 
-#: What a snapshot leaves out, and why. The outer key is a base class of the object, or the package of its rule.
+#: What a snapshot leaves out, and why. The outer key is a base class of the object.
 #: The inner key is the name of an attribute, or a base class of the referent.
 LEFT_OUT: dict[str, dict[str, str]] = {
     "builtins.BaseException": {
@@ -144,9 +143,6 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "h5py._hl.base.HLObject": {REST: "handles and caches of a file that is only read"},
     "matplotlib.backends.backend_agg.RendererAgg": {REST: _REBUILT},
     "tokenizers.Tokenizer": {REST: "the replacement has built the same tokenizer"},
-    "keepstep.transparent.loaders": {
-        REST: "workers, queues and readers are started again at the recorded position"
-    },
 }
 
 # These decide which gradients FSDP reduces, and how it scales them.
@@ -329,8 +325,7 @@ class _Plan:
 
 @functools.cache
 def _plan(cls: Any, kind: str, rule: object) -> _Plan:
-    keys = [*_base_names(cls), class_location(type(rule))[0].rpartition(".")[0]]
-    left_out = frozenset(name for key in keys for name in LEFT_OUT.get(key, ()))
+    left_out = frozenset(name for key in _base_names(cls) for name in LEFT_OUT.get(key, ()))
     if getattr(rule, "why_rest_is_left_out", None):
         left_out |= {REST}
     fields = {name: field for base in cls.__mro__ for name, field in _native_fields(base).items()}

@@ -7,6 +7,7 @@ import sys
 import traceback
 from typing import Any
 
+from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, register_rule
 
 
@@ -34,7 +35,7 @@ def count_graph_captures() -> None:
         if not any(frame.f_globals.get("__name__", "").startswith("torch._inductor") for frame, _ in frames):
             _captures.append(GraphCapture())
 
-    graph_class.capture_begin = capture_begin
+    torch_patches.assign(graph_class, "capture_begin", capture_begin)
 
 
 class _Graphs(KeepOwn):

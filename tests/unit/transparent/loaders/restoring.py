@@ -5,13 +5,24 @@ import random
 import sys
 
 import numpy as np
+import pytest
 import torch
 
+from keepstep.patching.registry import IntegrationRegistry
 from keepstep.transparent import loaders
+from keepstep.transparent.integrations import catalog, hf_datasets, mosaic, pyarrow
 from keepstep.transparent.loaders.checkpoints import InlineStorages
 from keepstep.transparent.snapshot import Heap, decode
 
 _patched = []
+
+
+def adapt_data_libraries():
+    registry = IntegrationRegistry(pytest.fail)
+    registry.torch_is_ready()
+    catalog.declare()
+    for integration in (*hf_datasets.INTEGRATIONS, *mosaic.INTEGRATIONS, *pyarrow.INTEGRATIONS):
+        registry.watch(integration)
 
 
 @contextlib.contextmanager
@@ -20,6 +31,7 @@ def patched():
     if not _patched:
         _patched.append(False)
         loaders.install(lambda: _patched[0])
+        adapt_data_libraries()
     _patched[0] = True
     try:
         yield

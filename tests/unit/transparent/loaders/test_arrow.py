@@ -13,8 +13,10 @@ pytestmark = pytest.mark.slow
 
 SETUP = """
 import os, pyarrow as pa, pyarrow.parquet as pq
-from keepstep.transparent.loaders import arrow
-arrow.install(lambda: True)
+from keepstep.transparent import loaders
+from keepstep.transparent.integrations import catalog
+loaders.install()
+catalog.install()
 """
 
 

@@ -6,7 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from keepstep.transparent import loaders
-from keepstep.transparent.loaders import streams
+from keepstep.transparent.integrations.hf_datasets import streams
 from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, patched, read, restored
 

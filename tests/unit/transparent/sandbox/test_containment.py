@@ -122,7 +122,9 @@ def test_changes_are_seen_and_dropped(site, code):
 def test_native_writers_are_contained(site):
     site.write(FILES | {"out/model.pt": "old"})
     before = site.files()
-    site.run(f"sandbox.enter()\n{LIBRARIES}")
+    site.run(
+        f"from keepstep.transparent.integrations import catalog\ncatalog.declare()\nsandbox.enter()\n{LIBRARIES}"
+    )
     assert site.files() == before
 
 

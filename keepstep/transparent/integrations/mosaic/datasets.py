@@ -23,27 +23,21 @@ import torch.distributed as dist
 from torch.utils.data import get_worker_info
 
 from keepstep.errors import KeepstepError
+from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
-from keepstep.transparent.loaders import mosaic_files, streams
+from keepstep.transparent.integrations.mosaic import node_files
+from keepstep.transparent.integrations.mosaic.requirements import INTERNALS, MODULE, VERSION
+from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.loaders.shared_values import SharedValue
-from keepstep.transparent.snapshot import SnapshotRule, UncopyableError, register_rule
+from keepstep.transparent.snapshot import register_rule
 
-MODULE, VERSION = "streaming.base.dataset", "0.13"
 DOWNLOAD_THREADS = 2  # per iterator, as in the library
 # With the streams and the epoch, these attributes determine the order of the samples.
 _SETTINGS = (
     *("batch_size", "batching_method", "epoch_seed_change", "epoch_size", "initial_physical_nodes"),
     *("num_canonical_nodes", "partition_algo", "replication", "sampling_granularity", "sampling_method"),
     *("shuffle", "shuffle_algo", "shuffle_block_size", "shuffle_seed"),
-)
-# A subclass that overrides one of these depends on how the library iterates.
-_INTERNALS = (
-    *("_each_sample_id", "_get_work", "_prepare_thread", "_ready_thread", "_resume_incr_epoch"),
-    *("prepare_shard", "resample_streams"),
-)
-_REQUIREMENTS = (
-    f"Use mosaicml-streaming {VERSION} without cache_limit, create the dataset after init_process_group with the "
-    "same arguments on all ranks, and do not override how it samples or prepares shards."
 )
 _UNPATCHED = "For the library's own behaviour, without protection, pass --no-transparent."
 _NOT_LOADED = (
@@ -54,33 +48,33 @@ _NOT_LOADED = (
 _originals: dict[str, Any] = {}
 
 
-def patch(module: ModuleType, applies: Callable[[], bool]) -> None:
+def install(module: ModuleType, patches: Patches) -> None:
     """Make the instances of `module.StreamingDataset` restorable that meet the requirements."""
-    register_rule("streaming.base.shared.memory.SharedMemory", _NodeMemoryRule())
-    if _originals or not hasattr(module, "StreamingDataset"):
-        return
+    # `EpochReader` takes the place of the library's loop, and no probe could tell that this has stayed the same.
     if not importlib.import_module("streaming._version").__version__.startswith(f"{VERSION}."):
-        return
-    register_rule(PrivateMemory, _PrivateMemoryRule())
-    register_rule(EpochReader, _EpochReaderRule())
+        raise LookupError("this release may order its samples differently")
     base = module.StreamingDataset
     _originals.update(vars(base))
 
     @functools.wraps(_originals["__init__"])
     def init(dataset: Any, **options: Any) -> None:
-        is_standard = all(getattr(type(dataset), name) is getattr(base, name) for name in _INTERNALS)
-        if applies() and dist.is_initialized() and is_standard and not options.get("cache_limit"):
+        is_standard = all(getattr(type(dataset), name) is getattr(base, name) for name in INTERNALS)
+        if scope.in_rank() and dist.is_initialized() and is_standard and not options.get("cache_limit"):
             _initialize(module, dataset, options)
         else:
             _originals["__init__"](dataset, **options)
 
-    base.__init__ = init
-    base.__iter__ = _if_private(EpochReader, base.__iter__)
-    base._resume = _if_private(_resume, base._resume)
-    base.load_state_dict = _if_private(_load_state_dict, base.load_state_dict)
-    base.prepare_shard = _if_private(_prepare_shard, base.prepare_shard)
-    base.evict_shard = _if_private(lambda self, shard_id: self.shards[shard_id].evict(), base.evict_shard)
-    base.evict_coldest_shard = _if_private(_evict_coldest_shard, base.evict_coldest_shard)
+    patches.assign(base, "__init__", init)
+    replacements: dict[str, Callable[..., Any]] = {
+        "__iter__": EpochReader,
+        "_resume": _resume,
+        "load_state_dict": _load_state_dict,
+        "prepare_shard": _prepare_shard,
+        "evict_shard": lambda dataset, shard_id: dataset.shards[shard_id].evict(),
+        "evict_coldest_shard": _evict_coldest_shard,
+    }
+    for name, replacement in replacements.items():
+        patches.assign(base, name, _if_private(replacement, getattr(base, name)))
 
 
 def _if_private(replacement: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
@@ -103,38 +97,37 @@ def _with_globals(name: str, **variables: object) -> Callable[..., Any]:
 def _initialize(module: ModuleType, dataset: Any, options: dict[str, Any]) -> None:
     """Run the library's constructor with private memory, unless the ranks rely on their leader's settings."""
     original_get_shards = module.Stream.get_shards
-
-    def replace(owner: object, name: str, value: object) -> None:
-        undo.callback(setattr, owner, name, getattr(owner, name))
-        setattr(owner, name, value)
+    temporary = Patches()
 
     def get_shards(stream: Any, world: Any, allow_unsafe_types: bool) -> Any:
         world = world.copy()
         world.is_local_leader |= bool(stream.remote)  # a replacement may be the only rank on its node
-        with mosaic_files.downloading(stream, module.get_index_basename()) as private:
+        with node_files.downloading(stream, module.get_index_basename()) as private:
             return original_get_shards(private, world, allow_unsafe_types)
 
     def get_shm_prefix(folders: list[str], remotes: list[str | None], world: Any) -> Any:
-        if not mosaic_files.ranks_agree(_order_digest(dataset)):
+        if not node_files.ranks_agree(_order_digest(dataset)):
             return module.get_shm_prefix(folders, remotes, world)
         sys.modules["streaming.base.shared.prefix"]._check_self(folders)
         memory = PrivateMemory(0)
         memory.reserve(folders, remotes)
-        replace(
+        temporary.assign(
             sys.modules[module.SharedArray.__module__], "SharedMemory", lambda name, size: PrivateMemory(size)
         )
         return 0, memory
 
-    with contextlib.ExitStack() as undo:
-        replace(module.Stream, "get_shards", get_shards)
+    try:
+        temporary.assign(module.Stream, "get_shards", get_shards)
         _with_globals("__init__", get_shm_prefix=get_shm_prefix)(dataset, **options)
+    finally:
+        temporary.remove()
     if isinstance(dataset._locals_shm, PrivateMemory):
         dataset._next_epoch, dataset._resume_shm = SharedValue(0), SharedValue(b"")
         dataset._iterations = 0
 
 
 def _order_digest(dataset: Any) -> str:
-    return mosaic_files.digest(
+    return node_files.digest(
         [getattr(dataset, name) for name in _SETTINGS],
         [(stream.choose, stream.proportion) for stream in dataset.streams],
         dataset.shards_per_stream.tobytes(),
@@ -145,7 +138,7 @@ def _order_digest(dataset: Any) -> str:
 def _load_state_dict(dataset: Any, obj: dict[str, Any]) -> None:
     dataset._resume_shm.set(json.dumps(obj, sort_keys=True).encode())
     with contextlib.suppress(OSError):
-        mosaic_files.loaded_marker(dataset).touch()
+        node_files.loaded_marker(dataset).touch()
 
 
 def _resume(dataset: Any, world: Any, epoch: int) -> Any:
@@ -159,7 +152,7 @@ def _resume(dataset: Any, world: Any, epoch: int) -> Any:
 
 def _prepare_shard(dataset: Any, shard_id: int, blocking: bool = True) -> None:
     shard, stream = dataset.shards[shard_id], dataset.streams[dataset.stream_per_shard[shard_id]]
-    with mosaic_files.downloading(stream, *(raw.basename for raw, _ in shard.file_pairs)) as private:
+    with node_files.downloading(stream, *(raw.basename for raw, _ in shard.file_pairs)) as private:
         private.prepare_shard(shard)
 
 
@@ -189,7 +182,8 @@ class PrivateMemory:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        patch(sys.modules[MODULE], lambda: False)  # a worker that was not forked has no patches yet
+        if not _originals:  # a worker that was not forked has no patches yet
+            install(sys.modules[MODULE], Patches())
 
 
 class EpochReader:
@@ -236,7 +230,7 @@ class EpochReader:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def _begin_epoch(self) -> tuple[Any, ...]:
-        if get_worker_info() is not None and not streams.in_worker:
+        if get_worker_info() is not None and not scope.in_worker:
             raise KeepstepError(
                 "the epochs of a StreamingDataset cannot be counted in this loader's workers. "
                 f"Use PyTorch's DataLoader or a subclass, with a standard multiprocessing context. {_UNPATCHED}"
@@ -244,7 +238,7 @@ class EpochReader:
         dataset = self.dataset
         dataset._unique_worker_world = dataset._unique_rank_world.detect_workers()
         world = dataset._parallel_worker_world = dataset._parallel_rank_world.detect_workers()
-        if not dataset._resume_shm.get() and mosaic_files.loaded_marker(dataset).exists():
+        if not dataset._resume_shm.get() and node_files.loaded_marker(dataset).exists():
             print(_NOT_LOADED, file=sys.stderr)
         epoch, offset = dataset._resume(world, dataset.next_epoch)
         dataset.next_epoch = epoch + 1
@@ -260,11 +254,11 @@ class EpochReader:
         vars(dataset).update(vars(self.dataset), **settings)
         del dataset._locals_shm  # which its finalizer would write to
         shape = (world.num_nodes, world.ranks_per_node, world.workers_per_rank)
-        of_node = mosaic_files.shared_array(
-            mosaic_files.digest(
+        of_node = node_files.shared_array(
+            node_files.digest(
                 [os.path.join(stream.local, stream.split) for stream in dataset.streams], world.node
             ),
-            mosaic_files.digest(_order_digest(dataset), shape, epoch, offset),
+            node_files.digest(_order_digest(dataset), shape, epoch, offset),
             lambda: module.generate_work(dataset.batching_method, dataset, world, epoch, offset)[world.node],
         )
         padded = of_node[world.rank_of_node, world.worker_of_rank]
@@ -286,7 +280,7 @@ class EpochReader:
                 self._downloads[shard_id] = self._threads.submit(_prepare_shard, self.dataset, shard_id)
 
 
-class _EpochReaderRule(SnapshotRule):
+class _EpochReaderRule(LoaderRule):
     def capture(self, obj: EpochReader) -> object:
         return obj.dataset, obj.start, obj.checksum, obj.position
 
@@ -297,7 +291,7 @@ class _EpochReaderRule(SnapshotRule):
         obj.dataset, obj.start, obj.checksum, obj.position = state
 
 
-class _PrivateMemoryRule(SnapshotRule):
+class _PrivateMemoryRule(LoaderRule):
     constant = True
 
     def capture(self, obj: PrivateMemory) -> object:
@@ -307,8 +301,5 @@ class _PrivateMemoryRule(SnapshotRule):
         return existing if existing is not None and len(existing.buf) == state else cls(state)
 
 
-class _NodeMemoryRule(SnapshotRule):
-    def capture(self, obj: Any) -> object:
-        raise UncopyableError(
-            "this StreamingDataset shares its state with the node's other ranks", _REQUIREMENTS
-        )
+register_rule(PrivateMemory, _PrivateMemoryRule())
+register_rule(EpochReader, _EpochReaderRule())

@@ -19,6 +19,7 @@ import torch
 from torch.optim import Optimizer
 
 from keepstep.patching.patches import Patches
+from keepstep.transparent.tensors import findings
 
 # The betas, the first and last of the consecutive steps with them, and the latest step with several calls, or 0.
 # Older versions of DeepSpeed use `pow` for such a further call too.
@@ -32,12 +33,13 @@ _UPDATE_ARGUMENTS = 12
 _applied: weakref.WeakKeyDictionary[Any, _History | None] = weakref.WeakKeyDictionary()
 
 
-def install() -> None:
-    """Record the updates of each `DeepSpeedCPUAdam`, once the script imports it."""
-    Patches().on_import({_MODULE: _track_instances})
+def install(module: ModuleType, patches: Patches) -> None:
+    """Record the updates of each `DeepSpeedCPUAdam`."""
+    patches.method(module.DeepSpeedCPUAdam, "__init__", functools.partial(_track, patches))
+    findings.native_state_carriers.append(_is_carried)
 
 
-def is_carried(optimizer: Optimizer, module: ModuleType) -> bool:
+def _is_carried(optimizer: Optimizer, module: ModuleType) -> bool:
     """Return whether a replacement gets the optimizer's state in `module`. A subclass may keep more there."""
     return (
         type(optimizer).__module__ == _MODULE
@@ -46,22 +48,14 @@ def is_carried(optimizer: Optimizer, module: ModuleType) -> bool:
     )
 
 
-def _track_instances(module: ModuleType) -> None:
-    if (cls := getattr(module, "DeepSpeedCPUAdam", None)) is None:
-        return
-    original = cls.__init__
-
-    @functools.wraps(original)
-    def __init__(self: Any, *args: Any, **kwargs: Any) -> None:  # noqa: N807
-        original(self, *args, **kwargs)
-        if hasattr(self, "opt_id") and _wrap_updates(getattr(self, "ds_opt_adam", None)):
-            _applied[self] = None
-
-    cls.__init__ = __init__
+def _track(patches: Patches, original: Any, optimizer: Any, /, *args: Any, **kwargs: Any) -> None:
+    original(optimizer, *args, **kwargs)
+    if hasattr(optimizer, "opt_id") and _wrap_updates(getattr(optimizer, "ds_opt_adam", None), patches):
+        _applied[optimizer] = None
 
 
 @functools.cache
-def _wrap_updates(kernels: Any) -> bool:
+def _wrap_updates(kernels: Any, patches: Patches) -> bool:
     """Wrap the native module's update functions. Returns False if they are not the known ones."""
     update: Any = getattr(kernels, "adam_update", None)
     signature = str(update.__doc__).partition("\n")[0]  # as pybind11 writes it
@@ -69,7 +63,7 @@ def _wrap_updates(kernels: Any) -> bool:
         return False
     for name, function in list(vars(kernels).items()):
         if name.startswith("adam_update"):
-            setattr(kernels, name, functools.partial(_recorded_update, function, update))
+            patches.assign(kernels, name, functools.partial(_recorded_update, function, update))
     return True
 
 

@@ -15,11 +15,12 @@ from types import ModuleType
 from typing import Any
 
 from keepstep.patching.patches import Patches
+from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.snapshot.modules import load, type_name
-from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule, ruled_base
+from keepstep.transparent.snapshot.rules import UncopyableError, register_rule, ruled_base
 
 _CALL = "_keepstep_call"  # a reader's attribute: its source, the source's position, and the other arguments
-_FILE_READER = "pyarrow.ipc.RecordBatchFileReader"
 _STREAM_READER = "pyarrow.ipc.RecordBatchStreamReader"
 _PARQUET_FILE = "pyarrow.parquet.core.ParquetFile"
 _OPENERS = {"pyarrow.lib.MemoryMappedFile": "memory_map", "pyarrow.lib.OSFile": "OSFile"}
@@ -29,60 +30,45 @@ _KEEP_FILE_FIX = "Read from a regular file, and keep it for as long as the reade
 _originals: dict[str, Callable[..., Any]] = {}
 
 
-def install(applies: Callable[[], bool]) -> None:
-    """Patch pyarrow and `datasets` whenever they are imported. `applies` is asked per iterator."""
-
-    def patch_ipc(module: ModuleType) -> None:
-        _note_calls(module.RecordBatchFileReader)
-        _note_calls(module.RecordBatchStreamReader)
-
-    def patch_parquet(module: ModuleType) -> None:
-        _note_calls(module.ParquetFile)
-        _count_batches(module.ParquetFile, "iter_batches", applies)
-
-    register_rule(ArrowBatches, _Iterations())
-    for name in (_FILE_READER, _STREAM_READER, _PARQUET_FILE):
-        register_rule(name, _Readers())
-    register_rule("pyarrow.lib.NativeFile", _NativeFiles())
-    Patches().on_import(
-        {
-            "pyarrow.ipc": patch_ipc,
-            "pyarrow.parquet.core": patch_parquet,
-            "datasets.arrow_dataset": lambda module: _count_batches(module, _TABLE_ITER, applies),
-        }
-    )
+def install_ipc(module: ModuleType, patches: Patches) -> None:
+    register_rule("pyarrow.lib.NativeFile", _NativeFiles(), patches)
+    for cls in (module.RecordBatchFileReader, module.RecordBatchStreamReader):
+        _note_calls(cls, patches)
 
 
-def _note_calls(cls: Any) -> None:
-    original = cls.__init__
+def install_parquet(module: ModuleType, patches: Patches) -> None:
+    _note_calls(module.ParquetFile, patches)
+    _originals["iter_batches"] = module.ParquetFile.iter_batches
+    patches.method(module.ParquetFile, "iter_batches", functools.partial(_start_batches, "iter_batches"))
 
-    @functools.wraps(original)
-    def init(self: Any, source: Any, *args: Any, **kwargs: Any) -> None:
+
+def install_table_iter(module: ModuleType, patches: Patches) -> None:
+    """Patch the function with which `datasets` iterates over its Arrow tables."""
+    _originals[_TABLE_ITER] = getattr(module, _TABLE_ITER)
+    patches.function(module, _TABLE_ITER, functools.partial(_start_batches, _TABLE_ITER))
+
+
+def _note_calls(cls: type, patches: Patches) -> None:
+    def init(original: Any, reader: Any, /, source: Any, *args: Any, **kwargs: Any) -> None:
         start = None
         if type_name(cls) == _STREAM_READER:
             with contextlib.suppress(Exception):  # a path, a buffer or a pipe
                 start = source.tell()
-        original(self, source, *args, **kwargs)
-        vars(self)[_CALL] = source, start, args, kwargs
+        original(reader, source, *args, **kwargs)
+        vars(reader)[_CALL] = source, start, args, kwargs
 
-    cls.__init__ = init
+    patches.method(cls, "__init__", init)
+    register_rule(cls, _Readers(), patches)
 
 
-def _count_batches(owner: Any, name: str, applies: Callable[[], bool]) -> None:
-    if not hasattr(owner, name):  # in an unknown version, snapshots report the native iterator
-        return
-    original = _originals[name] = getattr(owner, name)
-
-    @functools.wraps(original)
-    def start(source: Any, *args: Any, **kwargs: Any) -> Any:
-        # An argument that is an iterator could not be passed again.
-        if not applies() or any(isinstance(value, Iterator) for value in (*args, *kwargs.values())):
-            return original(source, *args, **kwargs)
-        batches = ArrowBatches((name, source, *copy.deepcopy((args, kwargs))))
-        batches.resume()
-        return batches
-
-    setattr(owner, name, start)
+def _start_batches(name: str, original: Any, source: Any, /, *args: Any, **kwargs: Any) -> Any:
+    # An argument that is an iterator could not be passed again.
+    has_iterator = any(isinstance(value, Iterator) for value in (*args, *kwargs.values()))
+    if has_iterator or not (scope.in_worker or scope.in_rank()):
+        return original(source, *args, **kwargs)
+    batches = ArrowBatches((name, source, *copy.deepcopy((args, kwargs))))
+    batches.resume()
+    return batches
 
 
 class ArrowBatches:
@@ -131,7 +117,7 @@ class ArrowBatches:
         self._iterator = iterator
 
 
-class _Iterations(SnapshotRule):
+class _Iterations(LoaderRule):
     """An `ArrowBatches`. It catches up during the restore, because that may take longer than a step is allowed to."""
 
     restores_last = True
@@ -148,7 +134,7 @@ class _Iterations(SnapshotRule):
             obj.resume()
 
 
-class _Readers(SnapshotRule):
+class _Readers(LoaderRule):
     """The state is the constructor's call, the number of batches that a stream has given, and whether it is closed."""
 
     def applies(self, obj: Any) -> bool:
@@ -181,7 +167,7 @@ class _Readers(SnapshotRule):
             base.close(obj)
 
 
-class _NativeFiles(SnapshotRule):
+class _NativeFiles(LoaderRule):
     """A local file. The state is the function that opens it, its path, and its position or None once it is closed."""
 
     def applies(self, obj: Any) -> bool:
@@ -213,3 +199,6 @@ class _NativeFiles(SnapshotRule):
 def _require_file(path: str) -> None:
     if not os.path.isfile(path):
         raise UncopyableError(f"{path} cannot be opened again", _KEEP_FILE_FIX)
+
+
+register_rule(ArrowBatches, _Iterations())

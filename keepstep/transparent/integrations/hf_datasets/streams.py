@@ -8,17 +8,21 @@ from the start of the epoch.
 from __future__ import annotations
 
 import contextlib
+import functools
 import zlib
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
 
-from keepstep.transparent.loaders import cells
+from keepstep.patching.declarations import require_attributes
+from keepstep.patching.patches import Patches
+from keepstep.transparent.loaders import cells, scope
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.loaders.rules import SourceRule
+from keepstep.transparent.snapshot import register_rule
 
-MODULE = "datasets.iterable_dataset"
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
 
@@ -26,26 +30,21 @@ _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its co
 Mark = tuple[int, int, bytes]
 
 _originals: dict[str, Callable[..., Iterator[Any]]] = {}
-in_worker = False
 
 
-def patch(module: ModuleType, applies: Callable[[], bool]) -> None:
+def install(module: ModuleType, patches: Patches) -> None:
     """Make the iterators of `module.IterableDataset` restorable."""
-
-    def wrap(name: str) -> Callable[..., Iterator[Any]]:
-        original = _originals[name] = getattr(module.IterableDataset, name)
-
-        def method(dataset: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-            # Without marks, a loader worker does better by repeating its batches, which also repeats its draws.
-            if _can_mark(dataset) if in_worker else applies():
-                return Stream(dataset, (name, args, kwargs))
-            return original(dataset, *args, **kwargs)
-
-        method.__name__, method.__doc__ = name, original.__doc__
-        return method
-
+    require_attributes(module.IterableDataset, "_epoch", "_ex_iterable", "_starting_state_dict")
     for name in ("__iter__", "iter"):
-        setattr(module.IterableDataset, name, wrap(name))
+        _originals[name] = getattr(module.IterableDataset, name)
+        patches.method(module.IterableDataset, name, functools.partial(_iterate, name))
+
+
+def _iterate(name: str, original: Any, dataset: Any, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    # Without marks, a loader worker does better by repeating its batches, which also repeats its draws.
+    if _can_mark(dataset) if scope.in_worker else scope.in_rank():
+        return Stream(dataset, (name, args, kwargs))
+    return original(dataset, *args, **kwargs)
 
 
 class Stream:
@@ -56,7 +55,8 @@ class Stream:
         self._dataset, self._call = dataset, call
         self._iterator: Iterator[Any] | None = None
         self._start: tuple[int, Any] | None = None  # the epoch and the loaded state at the first example
-        self._count = self._checksum = 0
+        self._count = 0
+        self._checksum: int | None = 0  # None once an example could not be read
         self._marks: tuple[Mark, ...] = ()
         self._is_marked = False
         self._origin: Origin | None = None
@@ -81,7 +81,7 @@ class Stream:
             self.close()
             raise
         self._count, self._checksum = self._count + 1, _extended(self._checksum, example)
-        if self._is_marked and self._count % MARK_EXAMPLES == 0:
+        if self._is_marked and self._checksum is not None and self._count % MARK_EXAMPLES == 0:
             with contextlib.suppress(Exception):  # marks only save time
                 self._marks = (
                     *self._marks[-1:],
@@ -132,6 +132,8 @@ class Stream:
                         break
             else:
                 self._doubt = "the examples that it read again came out differently"
+                if self._checksum is None:
+                    self._doubt = "the examples that it read again could not be compared"
             if any(cells.read(one, "") != state for one, state in generators):
                 self._doubt = "it draws from a global random number generator, which training also advances"
         except BaseException:
@@ -150,6 +152,7 @@ class Stream:
         """Read from a mark or the start up to the position, and return whether the examples were the same."""
         assert self._start is not None
         dataset, (epoch, state) = self._dataset, self._start
+        checksum: int | None
         count, checksum = (0, 0) if mark is None else mark[:2]
         _close(self._iterator)
         present = dataset._epoch, dataset._starting_state_dict
@@ -162,7 +165,7 @@ class Stream:
             return False
         finally:
             dataset._epoch, dataset._starting_state_dict = present
-        return checksum == self._checksum
+        return checksum is not None and checksum == self._checksum
 
     def _open(self) -> Iterator[Any]:
         name, args, kwargs = self._call
@@ -189,10 +192,15 @@ def _can_mark(dataset: Any) -> bool:
     return True
 
 
-def _extended(checksum: int, example: object) -> int:
-    return zlib.crc32(batch_checksum(example).to_bytes(4, "little"), checksum)
+def _extended(checksum: int | None, example: object) -> int | None:
+    if checksum is None or (of_example := batch_checksum(example)) is None:
+        return None
+    return zlib.crc32(of_example.to_bytes(4, "little"), checksum)
 
 
 def _close(iterator: Any) -> None:
     if iterator is not None:
         iterator.close()
+
+
+register_rule(Stream, SourceRule())

@@ -6,14 +6,15 @@ import sys
 import pytest
 
 SCRIPT = """
-from keepstep.transparent.collectives import foreign
+from keepstep.transparent import library_limits
+from keepstep.transparent.integrations import catalog
 
-foreign.install()
+catalog.install()
 from transformer_engine.pytorch import initialize_ub
 
-assert not foreign.reason()
+assert not library_limits.why_unprotected()
 assert initialize_ub(8) == 8
-print(foreign.reason())
+print(library_limits.why_unprotected())
 """
 
 

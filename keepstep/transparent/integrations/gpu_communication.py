@@ -1,0 +1,83 @@
+"""Notices communication that bypasses the process groups, which Keepstep can neither log nor reconnect."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from keepstep.patching.declarations import Adapter, Integration, locate
+from keepstep.patching.patches import Patches
+from keepstep.transparent import library_limits
+
+_REASON = "the script communicates through {name}, which a recovery cannot reconnect. Use NCCL's collectives instead."
+
+
+def connection_watch(name: str, module: str, *entry_points: str) -> Adapter:
+    """Return an adapter that turns protection off once the script calls a function that sets up connections.
+
+    Releases differ in which of the `entry_points` they have, and one is enough.
+    """
+
+    def install(imported: ModuleType, patches: Patches) -> None:
+        found = []
+        for entry_point in entry_points:
+            with contextlib.suppress(LookupError):
+                found.append(locate(f"{module}:{entry_point}"))
+        if not found:
+            raise LookupError(f"it has no {module}.{entry_points[0]}")
+        for owner, attribute in found:
+            patches.assign(owner, attribute, _noting(_REASON.format(name=name), getattr(owner, attribute)))
+
+    return Adapter(
+        module=module,
+        targets=(),
+        install=install,
+        consequence=f"a job that communicates through {name} is shown as protected, although it cannot recover",
+    )
+
+
+def _noting(reason: str, original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def noted(*args: Any, **kwargs: Any) -> Any:
+        library_limits.mark_unprotected(reason)
+        return original(*args, **kwargs)
+
+    return noted
+
+
+INTEGRATIONS = (
+    Integration(
+        name="DeepEP",
+        distributions=("deep_ep",),
+        tested=(),
+        purpose="Reports a job that creates its buffers as unprotected.",
+        adapters=(
+            connection_watch(
+                "DeepEP", "deep_ep", "Buffer.__init__", "ElasticBuffer.__init__", "HybridEPBuffer.__init__"
+            ),
+        ),
+    ),
+    Integration(
+        name="NVSHMEM",
+        distributions=("nvshmem4py-cu13", "nvshmem4py-cu12"),
+        tested=(),
+        purpose="Reports a job that initializes it as unprotected.",
+        adapters=(connection_watch("NVSHMEM", "nvshmem.core", "init"),),
+    ),
+    Integration(
+        name="Transformer Engine",
+        distributions=("transformer_engine",),
+        tested=(),
+        purpose="Reports a job that uses its tensor-parallel overlap as unprotected.",
+        adapters=(
+            connection_watch(
+                "Transformer Engine's tensor-parallel overlap",
+                "transformer_engine.pytorch.module.base",
+                "initialize_ub",
+            ),
+        ),
+    ),
+)

@@ -1,0 +1,33 @@
+"""Hugging Face `datasets`: iterations over streams and tables continue on a replacement."""
+
+from keepstep.patching.declarations import Adapter, Integration, lazy_installer
+
+INTEGRATIONS = (
+    Integration(
+        name="Hugging Face datasets",
+        distributions=("datasets",),
+        tested=("5.2",),
+        purpose="Continues iterations over streams and tables.",
+        adapters=(
+            Adapter(
+                module="datasets.iterable_dataset",
+                targets=(
+                    "IterableDataset.__iter__",
+                    "IterableDataset.iter",
+                    "IterableDataset.epoch",
+                    "IterableDataset.state_dict",
+                ),
+                install=lazy_installer(f"{__name__}.streams:install"),
+                consequence="a job that reads a streaming dataset may be unprotected",
+            ),
+            Adapter(
+                module="datasets.arrow_dataset",
+                targets=("table_iter", "Dataset.iter"),
+                install=lazy_installer(
+                    "keepstep.transparent.integrations.pyarrow.readers:install_table_iter"
+                ),
+                consequence="a job is unprotected while it iterates over a Dataset without a DataLoader",
+            ),
+        ),
+    ),
+)

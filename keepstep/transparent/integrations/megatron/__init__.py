@@ -1,0 +1,20 @@
+"""Megatron-Core: its gradient buffers and the layout of its shards."""
+
+from keepstep.patching.declarations import Adapter, Integration, lazy_installer
+
+INTEGRATIONS = (
+    Integration(
+        name="Megatron-Core",
+        distributions=("megatron-core",),
+        tested=("0.16",),
+        purpose="Skips its gradient buffers, and names its shards for export.",
+        adapters=(
+            Adapter(
+                module="megatron.core.transformer.module",
+                targets=("MegatronModule",),
+                install=lazy_installer(f"{__name__}.shards:install"),
+                consequence="steps copy more memory, and the weights cannot be exported from a checkpoint",
+            ),
+        ),
+    ),
+)

@@ -1,0 +1,10 @@
+"""Tells the patches of loaders and datasets whether to make a new iterator restorable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+#: Whether this process is a loader worker that a `WorkerPool` has started.
+in_worker = False
+#: Returns whether this process is a rank in transparent mode. `loaders.install` sets it.
+in_rank: Callable[[], bool] = lambda: False  # noqa: E731
