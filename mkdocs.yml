@@ -89,6 +89,7 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/pytorch.md
+      - reference/integrations.md
       - reference/input.md
       - reference/timeouts.md
       - reference/exit-codes.md

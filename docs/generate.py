@@ -31,6 +31,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 from keepstep.ledger.store import Ledger
+from keepstep.transparent.integrations import catalog
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 
@@ -193,12 +194,40 @@ def condition(rule: Rule) -> str:
     return ", ".join(text for applies, text in parts if applies)
 
 
+def libraries() -> str:
+    rows = [
+        (
+            integration.name,
+            ", ".join(integration.tested) or ("none" if integration.distributions else ""),
+            integration.purpose,
+        )
+        for integration in catalog.built_in()
+    ]
+    return table(
+        ("Library", "Tested versions", "What Keepstep does"), sorted(rows, key=lambda row: row[0].lower())
+    )
+
+
+def adapters() -> str:
+    rows = [
+        (
+            code(adapter.module),
+            ", ".join(code(target.rpartition(":")[2]) for target in adapter.targets),
+            adapter.consequence,
+        )
+        for integration in catalog.built_in()
+        for adapter in integration.adapters
+    ]
+    return table(("Module", "Patches or needs", "Otherwise"), sorted(rows))
+
+
 PAGES: dict[str, tuple[Callable[[], str], ...]] = {
     "cli.md": (commands,),
     "settings.md": (settings,),
     "metrics.md": (metrics,),
     "signals.md": (sources, signals),
     "policy.md": (rules,),
+    "integrations.md": (libraries, adapters),
 }
 
 

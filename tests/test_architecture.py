@@ -87,3 +87,56 @@ def test_every_module_has_a_docstring():
         if not ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
     ]
     assert not missing
+
+
+def test_only_entry_points_import_integrations(graph):
+    package = "keepstep.transparent.integrations"
+    members = {package, *graph.find_descendants(package)}
+    importers = {name for member in members for name in graph.find_modules_that_directly_import(member)}
+    assert importers - members == {
+        f"keepstep.transparent.{name}" for name in ("bootstrap", "drill_main", "hooks")
+    }
+
+
+# Variables and hooks that their modules let any program set, and counters that a restore continues.
+SETTINGS = (
+    *(
+        "sys.",
+        "ctypes.",
+        "tempfile.tempdir",
+        "threading.excepthook",
+        "subprocess._USE_VFORK",
+        "os.environ.__class__",
+    ),
+    *("c10d._world.group_count", "_utils.signal_handling._SIGCHLD_handler_set"),
+)
+
+
+def patches_in(source):
+    """Return the attributes of other people's modules and classes that `source` assigns, and its import hooks."""
+    foreign, assigned = {"cls", "module"}, []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Import() | ast.ImportFrom() if not getattr(node, "module", "").startswith("keepstep"):
+                foreign |= {(alias.asname or alias.name).partition(".")[0] for alias in node.names}
+            case ast.Attribute(ctx=ast.Store()):
+                assigned.append(ast.unparse(node))
+            case ast.Call(func=ast.Name("setattr"), args=[owner, *_]):
+                assigned.append(f"{ast.unparse(owner)}.*")
+    found = [name for name in assigned if name.partition(".")[0] in foreign and not name.startswith(SETTINGS)]
+    return found + ["sys.meta_path"] * ("meta_path" in source)
+
+
+@pytest.mark.slow
+def test_all_patches_use_the_one_mechanism():
+    assert patches_in("import torch\ntorch.save = print\nsetattr(torch.Tensor, 'add_', print)") == [
+        "torch.save",
+        "torch.Tensor.*",
+    ]
+    found = {
+        str(path.relative_to(ROOT)): patches
+        for package in ("launcher", "model_aware", "transparent", "worker")
+        for path in (ROOT / "keepstep" / package).rglob("*.py")
+        if (patches := patches_in(path.read_text(encoding="utf-8")))
+    }
+    assert not found, "use keepstep.patching"

@@ -67,7 +67,7 @@ class Integration:
 
     def is_tested(self, version: str) -> bool:
         """Return whether `version` belongs to a tested release."""
-        return any(f"{version}.".startswith(f"{release}.") for release in self.tested)
+        return any(f"{version.partition('+')[0]}.".startswith(f"{release}.") for release in self.tested)
 
     def version_providing(self, module: str) -> str | None:
         """Return the version of the library that an imported module belongs to, or None if it only has the same name."""

@@ -230,6 +230,9 @@ def _fall_back_on_error(
     except Exception as error:
         if any(error is own for own in errors):
             raise
+        if errors and not results:
+            on_error(error)
+            raise errors[-1] from None
         # If the original raises too, the caller was at fault and the handler is not reported.
         result = results[0] if results else original(*args, **kwargs)
         on_error(error)

@@ -78,6 +78,8 @@ def test_untested_release_is_protected_after_one_self_test(tmp_path, weights, mo
         ("transparent", "subgroup-of-rank-1", "_new_process_group_helper has changed"),
         ("model_aware", "subgroup-of-rank-1", "_new_process_group_helper has changed"),
         ("transparent", "connections", "_set_default_timeout has changed"),
+        ("transparent", "storages", "_storage_id is missing"),
+        ("transparent", "last-patches", "cannot be patched"),
         ("transparent", "hooks-of-rank-1", "_update_process_group is missing"),
     ],
 )

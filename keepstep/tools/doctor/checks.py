@@ -14,6 +14,7 @@ from keepstep.config.settings import SETTINGS_BY_KEY
 from keepstep.errors import UsageError
 from keepstep.tools.doctor import host
 from keepstep.tools.doctor.cluster import ControllerChecks
+from keepstep.tools.doctor.integrations import integration_checks
 from keepstep.tools.doctor.pytorch import TorchProbe
 
 LIMIT_S = 18.0
@@ -34,6 +35,7 @@ def run_checks(
         yield from host.ports(ports or [RENDEZVOUS_PORT], asked=bool(ports))
         yield from host.run_directory(log_dir)
         yield from host.gpus()
+        yield from integration_checks()
         if controller is not None:
             yield from controller.checks()
         yield from pytorch.checks(deadline_s)

@@ -32,6 +32,12 @@ def alter():
                     "_new_process_group_helper",
                     lambda size, rank, ranks, backend, *_: backend == "keepstep" and ranks and rank == 1,
                 )
+            case "storages":
+                del torch._C._storage_id
+            case "last-patches":
+                only_for_keepstep(
+                    torch.jit._builtins, "_register_builtin", lambda function, name: "foreach" in name
+                )
             case "connections":
                 only_for_keepstep(c10d.ProcessGroupGloo, "_set_default_timeout", error=RuntimeError)
             case "hooks-of-rank-1" if os.environb.get(b"RANK") == b"1":

@@ -203,3 +203,10 @@ class SelfSeeded(IterableDataset):
         generator, remaining = random.Random(), list(range(20))
         while remaining:
             yield remaining.pop(generator.randrange(len(remaining)))
+
+
+class Unreadable(list):
+    """A batch whose items no checksum can reach."""
+
+    def __getitem__(self, index):
+        raise NotImplementedError

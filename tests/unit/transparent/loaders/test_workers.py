@@ -134,6 +134,14 @@ def test_stream_that_seeds_itself_continues_its_order_early_in_an_epoch(persiste
         assert sorted(index for batch, _ in epoch for index in batch) == list(range(20))
 
 
+def test_batches_that_cannot_be_read_do_not_count_as_equal():
+    with patched():
+        iterator = iter(DataLoader(range(20), num_workers=1, collate_fn=samples.Unreadable))
+        next(iterator)
+        _, doubt = restored(iterator)
+    assert "could not be compared" in doubt
+
+
 def test_workers_that_write_to_shared_memory_are_reported():
     with patched():
         _, doubts = read(loader_of(samples.SharedCounter), epochs=1, restore_at=(5,), limit=6)

@@ -1,0 +1,35 @@
+"""The list of integrations is complete and true, and loads before the script."""
+
+import subprocess
+import sys
+
+import pytest
+
+from keepstep.tools.doctor.integrations import integration_checks
+from keepstep.transparent.integrations import catalog
+
+SCRIPT = """
+import sys
+before = set(sys.modules)
+from keepstep.transparent import notices
+from keepstep.transparent.integrations import catalog
+
+catalog.watch()
+packages = {name.partition(".")[0] for name in sys.modules.keys() - before}
+print(sorted(packages - sys.stdlib_module_names - {"__mp_main__"}), notices.take_unsent())
+"""
+
+
+@pytest.mark.slow
+def test_all_integrations_load_without_their_libraries():
+    assert (
+        subprocess.check_output([sys.executable, "-c", SCRIPT], text=True, timeout=100) == "['keepstep'] []\n"
+    )
+
+
+@pytest.mark.slow
+def test_doctor_names_every_library_with_its_versions():
+    text = "\n".join(check.found for check in integration_checks())
+    for integration in catalog.built_in():
+        if integration.distributions:
+            assert f"{integration.name} {integration.installed_version() or '(tested: '}" in text
