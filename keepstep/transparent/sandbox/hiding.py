@@ -46,7 +46,10 @@ class Hiding:
         self._start_directory = posix.getcwd()
         self._uncovered: set[str] = set()
         self._claimed: set[str] = set()  # directories that the warm-up believes it has created
+        self._denied: set[str] = set()  # directories that it was told are absent
+        self._found_by_setup: dict[str, bool] = {}  # for the unchanged files that it has looked up
         self._used: set[str] = set()  # directories whose contents it has come to know
+        self._has_data: dict[str, bool] = {}  # the results of `_holds_prepared_data`
         self._pinned: dict[str, str] = {}
         #: The files that the warm-up has read, although the job has changed them since its first commit point.
         self.changed_inputs: dict[str, None] = {}
@@ -58,11 +61,16 @@ class Hiding:
             name: The absolute path as the script spells it, which may lead to `path` through links.
         """
         history = self.history
-        if not self.enabled or history.first_commit_ns is None or found.st_ctime_ns < history.first_commit_ns:
+        if not self.enabled or history.first_commit_ns is None:
             return None
         if not stat.S_ISREG(found.st_mode) or self._is_exempt(path):
             return None
-        if name_key(name, self._start_directory) in history.found:
+        key = name_key(name, self._start_directory)
+        if found.st_ctime_ns < history.first_commit_ns:
+            if key in history.found or key in history.missed:
+                self._found_by_setup[path] = key in history.found
+            return None
+        if key in history.found:
             self._uncover(path)
             return True
         names = (name, os.path.join(os.path.dirname(name), ANY_FILE))
@@ -92,12 +100,43 @@ class Hiding:
             if born_ns >= commit_ns:
                 return True
             if stat.S_ISDIR(found.st_mode):
-                return self._is_output(path, or_small=not listed) and (listed or not self.rank)
-            if found.st_mtime_ns >= commit_ns:
+                return self._hides_directory(path, listed=listed)
+            if found.st_mtime_ns >= commit_ns or self._is_yet_to_be_written(path, commit_ns):
                 return True
             if not listed:
                 self.use(path)
         return self._is_torn(path, found, pin=not listed)
+
+    def _hides_directory(self, folder: str, *, listed: bool) -> bool:
+        """Decide for a directory that the job's setup has created."""
+        if listed:
+            return self._is_output(folder, or_small=self._seems_new(os.path.dirname(folder)))
+        if self.rank or not self._is_output(folder, or_small=True):
+            return False
+        self._denied.add(folder)
+        return True
+
+    def _seems_new(self, folder: str) -> bool:
+        """Whether rank 0's warm-up has created a directory after it has missed that or one of its parents."""
+        if self.rank or folder not in self._claimed:
+            return False
+        return folder in self._denied or self._seems_new(os.path.dirname(folder))
+
+    def _is_yet_to_be_written(self, path: str, commit_ns: int) -> bool:
+        """Whether a file of the job's setup is absent, because rank 0's warm-up has only just created its directory."""
+        folder = os.path.dirname(path)
+        if self.rank or folder not in self._claimed:
+            return False
+        # What the rank's setup has found there came from another rank, and no warm-up writes it.
+        was_found = self._found_by_setup.get(path)
+        if was_found or name_key(path, self._start_directory) in self.history.found:
+            return False
+        if was_found is None and not self._seems_new(folder):
+            return False
+        # Prepared data may take hours to make again, and a small file next to it often marks it as complete.
+        if folder not in self._has_data:
+            self._has_data[folder] = _holds_prepared_data(self._real(folder), commit_ns)
+        return not self._has_data[folder]
 
     def looks_empty(self, folder: str) -> bool:
         """Whether to also hide the small files from before the first commit point, in a listing.
@@ -195,6 +234,23 @@ def _first_entries(folder: str) -> list[tuple[str, os.stat_result]]:
         first = [entry.path for entry in itertools.islice(entries, _MAX_SURVEYED_ENTRIES)]
         return [(path, found) for path in first if (found := paths.status(path))]
     return []
+
+
+def _holds_prepared_data(folder: str, commit_ns: int) -> bool:
+    """Whether the files under a directory that precede the first commit point are large or many."""
+    pending = collections.deque([folder])
+    sizes_bytes: list[int] = []
+    for _ in range(_MAX_SURVEYED_ENTRIES):
+        if not pending:
+            break
+        for path, found in _first_entries(pending.popleft()):
+            if stat.S_ISDIR(found.st_mode):
+                pending.append(path)
+            elif found.st_mtime_ns < commit_ns:
+                sizes_bytes.append(found.st_size)
+        if sum(sizes_bytes) > SMALL_BYTES or len(sizes_bytes) >= _MAX_SURVEYED_ENTRIES:
+            return True
+    return False
 
 
 def _oldest_change_ns(path: str) -> int:

@@ -178,3 +178,39 @@ assert sandbox.read_after_change(began_ns) == os.path.abspath("resumed.pt")
 """
     )
     assert site.files() == before
+
+
+CREATING_SETUP = """
+assert not os.path.exists("store")
+os.makedirs("store/default")
+os.makedirs("unchecked", exist_ok=True)
+for header in map(Path, ("store/default/header", "unchecked/header")):
+    assert not header.exists(), header
+    header.write_text("1")
+assert os.listdir("store/default") == ["header"] and os.listdir("store") == ["default"]
+Path("store/default/second").touch()
+os.mkdir("store/other")
+os.makedirs("data", exist_ok=True)
+os.makedirs("data/shards", exist_ok=True)
+"""
+
+
+def test_directory_that_the_warm_up_has_created_is_empty(site):
+    site.run(
+        "sandbox.record_start()"
+        + CREATING_SETUP
+        + """
+job("touch store/other/from-rank-1")
+assert os.path.exists("store/other/from-rank-1") and not os.path.exists("data/done")
+Path("data/shards/0").write_bytes(bytes(2 << 20))
+Path("data/done").touch()
+time.sleep(0.02)  # file times are coarse
+(BASE / "history").write_bytes(sandbox.record_first_commit())
+"""
+    )
+    still_visible = "assert os.path.exists('store/other/from-rank-1') and os.path.exists('data/done')"
+    # A change of owner would make the files look changed since the first commit point.
+    site.run(SPARE.format(0) + CREATING_SETUP + still_visible, own=False)
+    site.run(
+        SPARE.format(1) + "os.makedirs('unchecked', exist_ok=True); os.stat('unchecked/header')", own=False
+    )
