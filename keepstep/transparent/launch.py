@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.transparent import script_environment
 from keepstep.worker.process import mode, output
 from keepstep.worker.session import rank_environment, spare_start
 
@@ -37,6 +38,7 @@ def begin(command: Sequence[str], *, spare: bool = False) -> None:
     """Note that this process is about to run `command` as a worker."""
     global _launch
     output.tolerate_full_disk()
+    script_environment.note_launch()
     invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
     _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())
 

@@ -33,3 +33,8 @@ def test_idle_threads_continue_with_their_variables(tmp_path):
     plan = [Drills(), Kill(16), Kill(23, ranks=(0,))]
     outcome = check(tmp_path, JobDescription("helper_threads.py"), plan)
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()
+
+
+def test_replacement_continues_in_the_directory_and_environment_of_the_setup(tmp_path):
+    plan = [Drills(), Kill(14, ranks=(0,)), Kill(19, ranks=(0,))]
+    check(tmp_path, JobDescription("run_directory.py"), plan)

@@ -75,14 +75,18 @@ class Handover:
 
         Args:
             expected: The files to create if they are missing, as on another node. Any other missing file has a
-                name that is unique to this process, and its descriptor keeps the sandbox's version.
+                name that is unique to this process, and its descriptor keeps the sandbox's version, unless it is a log.
         """
         warnings = []
-        os.makedirs(self._directory, exist_ok=True)
-        os.chdir(self._directory)
+        # A directory that only the warm-up has made would be left behind empty. The restore enters the right one.
+        directory = self._directory
+        while not os.path.isdir(directory):
+            directory = os.path.dirname(directory)
+        os.chdir(directory)
         for descriptor, path, found in self._descriptors:
             try:
-                _reopen(descriptor, path, found, create=path in expected)
+                target = self._log_of_rank(descriptor, path, expected) or path
+                _reopen(descriptor, target, found, create=target in expected)
             except FileNotFoundError:
                 pass
             except OSError as error:
@@ -91,6 +95,17 @@ class Handover:
             with contextlib.suppress(OSError):  # the map keeps working on the sandbox's file
                 mapping.share()
         return warnings
+
+    def _log_of_rank(self, descriptor: int, path: str, expected: Collection[str]) -> str | None:
+        """Return the rank's log of the same name, for a log in a directory that only the warm-up has made."""
+        if not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND or os.path.isdir(os.path.dirname(path)):
+            return None
+        # After a resume, `expected` names the files of an earlier job, which this one may have been copied from.
+        if self._view.hiding.history.pauses is not None:
+            return None
+        unclaimed = set(expected) - {own for _, own, _ in self._descriptors}
+        logs = [log for log in unclaimed if os.path.basename(log) == os.path.basename(path)]
+        return logs[0] if len(logs) == 1 else None
 
 
 def _reopen(descriptor: int, path: str, found: os.stat_result, *, create: bool) -> None:

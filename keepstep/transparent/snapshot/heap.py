@@ -381,6 +381,8 @@ class Heap:
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
         builder = Builder(matching, walker.capture)
+        if not self._isolated:
+            self._process.restore_environment(image, builder.value)
         roots = builder.build().values
         _restore_held(builder, matching.own)
         if not self._isolated:

@@ -18,6 +18,7 @@ from typing import Any
 
 from keepstep.core.state.launch import RECORD_INPUTS_VARIABLE
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.inputs.placement_variables import PLACEMENT_NAME
 from keepstep.inputs.secret_values import conceal
 from keepstep.patching.patches import Patches
 from keepstep.worker.process import setup_inputs
@@ -26,15 +27,6 @@ from keepstep.worker.process.setup_inputs import CONFIGURATION_SUFFIXES, GENERAT
 MAX_FILES = 1000
 _MAX_LISTED_NAMES = 100_000
 
-# Variables that say where and as which job a process runs. They differ in every job or on every node.
-_PLACEMENT = re.compile(
-    r"(KEEPSTEP|TORCHELASTIC|PET|SLURMD?|SRUN|SBATCH|OMPI|PMIX?|MPI|MV2|PBS|LSB|LSF|SGE|FLUX|PALS|KUBERNETES|K8S|POD"
-    r"|JOBSET|VC|RAY|SKYPILOT|AWS_BATCH|AZ_BATCH|AZUREML|NCCL|TORCH_NCCL|GLOO|UCX|XDG|SSH|TMUX|DBUS)_.*"
-    r"|((LOCAL|GLOBAL|GROUP|ROLE|NODE|CROSS|MACHINE|WORLD)_)?(RANK|WORLD_SIZE)|(LOCAL|CROSS)_SIZE|N(UM_)?NODES"
-    r"|(.*_)?(JOB_?ID|JOB_NAME|HOSTS?|HOSTNAME|NODE_?(NAME|LIST)|ADDR|SOCK(ET)?|PORT|IP|VISIBLE_DEVICES|TMPDIR)"
-    r"|JOB_COMPLETION_INDEX|HOME|USER|LOGNAME|(OLD)?PWD|(PYTHON|LD_LIBRARY_)?PATH|TE?MP|SHELL|SHLVL|TERM|COLUMNS|LINES"
-    r"|DISPLAY|_"
-)
 _FOREIGN_FILE = re.compile(
     r"^/(proc|sys|dev)/|/((site|dist)-packages|\.?cache|[^/]*_cache|torchinductor_[^/]*)/"
 )
@@ -148,7 +140,7 @@ class InputRecorder:
                 and value == self._environment.get(name)
             ):
                 _, package, is_users = self._reader()
-                if (is_users or package in _SETTINGS_LIBRARIES) and not _PLACEMENT.fullmatch(name):
+                if (is_users or package in _SETTINGS_LIBRARIES) and not PLACEMENT_NAME.fullmatch(name):
                     self._variables[name] = None
 
     # ---- files ----------------------------------------------------------------------------------

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import decimal
-import os
 import random
 import sys
+from collections.abc import Callable
 from typing import Any
 
+from keepstep.transparent.script_environment import ScriptEnvironment
+from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.nodes import edges
 from keepstep.transparent.snapshot.interpreter.compiler import CompilerState
 from keepstep.transparent.snapshot.interpreter.settings import NativeSettings
 from keepstep.transparent.snapshot.kinds.base import Scope
@@ -16,28 +19,30 @@ from keepstep.transparent.snapshot.type_rules.cuda_rules import graph_captures
 
 #: The name of the scope whose values are restored, but need not stay equal: Keepstep's own work changes them.
 BOOKKEEPING = "keepstep.bookkeeping"
-_OWN_VARIABLES = b"KEEPSTEP_"
+#: The root that holds the working directory and the variables that the setup has set.
+SETUP_ENVIRONMENT = "<environment of the setup>"
+_TRAINING_ENVIRONMENT = "<environment of training>"
 _UNKNOWN_HOOKS = 1 << 30  # more than the process that wrote a snapshot without the counter has registered
 
 
 class ProcessState:
-    """The settings, the environment and the working directory are captured as changes since the first capture.
-
-    What they were until then may differ between nodes, and a replacement has set it up for itself.
-    """
+    """Captures and restores that state. The first capture marks the end of the setup."""
 
     def __init__(self) -> None:
         self.compiler = CompilerState()
         self._settings: NativeSettings | None = None
-        self._environment: dict[bytes, bytes] | None = None
-        self._directory = ""
+        self._environment: ScriptEnvironment | None = None
 
     def capture(self) -> dict[str, Any]:
         """Return the state, by labels that are no module's name."""
         self._settings = self._settings or NativeSettings()
+        self._environment = self._environment or ScriptEnvironment()
+        from_setup, from_training = self._environment.capture()
         state: dict[str, Any] = {
             "<random>": random._inst,
-            "<environment>": self._changes(),
+            # A process on another node keeps some values of its own, so these need not stay equal.
+            SETUP_ENVIRONMENT: Scope(BOOKKEEPING, {"assignments": from_setup}),
+            _TRAINING_ENVIRONMENT: Scope(BOOKKEEPING, {"assignments": from_training}),
             "<settings>": self._settings.capture(),
         }
         # If a variable holds the context, that must remain the thread's. An asyncio task may hold it for a while too.
@@ -74,36 +79,20 @@ class ProcessState:
             sys.modules["torch"].utils.hooks.RemovableHandle.next_id += _UNKNOWN_HOOKS
         if (data := state.get("<torch.cuda.random>")) is not None:
             sys.modules["torch"].cuda.set_rng_state(from_bytes("torch.uint8", (len(data),), data))
-        variables, directory = state["<environment>"]
-        # No variable can have this value, so each stays a change, which the next replacement needs as well.
-        self._environment = _environment() | dict.fromkeys(variables, b"\0")
-        for name, value in variables.items():
-            if value is None:
-                os.environb.pop(name, None)
-            else:
-                os.environb[name] = value
-        if directory is not None:
-            os.chdir(directory)
+        if (released := state.get("<environment>")) is not None:
+            assert self._environment is not None
+            self._environment.restore_released(*released)
 
-    def _changes(self) -> tuple[dict[bytes, bytes | None], str | None]:
-        now, directory = _environment(), _directory()
-        if self._environment is None:
-            self._environment, self._directory = dict(now), directory
-        changed = [] if now == self._environment else sorted(now.keys() | self._environment.keys())
-        variables = {
-            name: now.get(name)
-            for name in changed
-            if now.get(name) != self._environment.get(name) and not name.startswith(_OWN_VARIABLES)
-        }
-        return variables, None if directory == self._directory else directory
+    def restore_environment(self, image: Image, build: Callable[[Any], Any]) -> None:
+        """Call this before other objects are built: they open relative paths, and start processes that inherit.
 
+        Args:
+            build: Returns the value of a node's child.
+        """
+        assert self._environment is not None
+        roots = edges(image.table[image.header.root], image.table)
 
-def _environment() -> dict[bytes, bytes]:
-    return os.environ._data  # type: ignore[attr-defined]  # `os.environ` would decode every item
+        def stored(label: str) -> str | None:
+            return build(image.table[roots[label][0]].children[0]) if label in roots else None
 
-
-def _directory() -> str:
-    try:
-        return os.getcwd()
-    except OSError:  # it has been removed
-        return ""
+        self._environment.restore(stored(SETUP_ENVIRONMENT), stored(_TRAINING_ENVIRONMENT))

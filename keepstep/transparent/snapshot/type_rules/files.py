@@ -60,6 +60,16 @@ def _may_have_other_writers(descriptor: int) -> bool:
     return False
 
 
+def _writes_elsewhere(file: Any) -> bool:
+    """Return whether a relative name now leads to another file, because the restore has changed the directory."""
+    if type(file.name) is int or os.path.isabs(file.name) or not file.writable():
+        return False
+    try:
+        return not os.path.samestat(os.stat(file.name), os.fstat(file.fileno()))
+    except FileNotFoundError:
+        return os.path.isdir(os.path.dirname(file.name) or ".")
+
+
 def _closed(cls: Any, *arguments: Any) -> Any:
     file = cls(*arguments)
     file.close()
@@ -94,7 +104,7 @@ class _RawFiles(SnapshotRule):
         name, mode, _, _ = state
         if existing is not None and not existing.closed and existing.mode == mode:
             own = existing.fileno() if type(name) is int else existing.name
-            if (own if type(own) is int else os.fspath(own)) == name:
+            if (own if type(own) is int else os.fspath(own)) == name and not _writes_elsewhere(existing):
                 return existing
         if type(name) is int:
             return cls(name, mode, closefd=False)

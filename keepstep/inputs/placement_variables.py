@@ -1,0 +1,15 @@
+"""Recognize the environment variables that say where and as which job a process runs."""
+
+from __future__ import annotations
+
+import re
+
+#: Matches their whole names. They differ in every job or on every node.
+PLACEMENT_NAME = re.compile(
+    r"(KEEPSTEP|TORCHELASTIC|PET|SLURMD?|SRUN|SBATCH|OMPI|PMIX?|MPI|MV2|PBS|LSB|LSF|SGE|FLUX|PALS|KUBERNETES|K8S|POD"
+    r"|JOBSET|VC|RAY|SKYPILOT|AWS_BATCH|AZ_BATCH|AZUREML|NCCL|TORCH_NCCL|GLOO|UCX|XDG|SSH|TMUX|DBUS)_.*"
+    r"|((LOCAL|GLOBAL|GROUP|ROLE|NODE|CROSS|MACHINE|WORLD)_)?(RANK|WORLD_SIZE)|(LOCAL|CROSS)_SIZE|N(UM_)?NODES"
+    r"|(.*_)?(JOB_?ID|JOB_NAME|HOSTS?|HOSTNAME|NODE_?(NAME|LIST)|ADDR|SOCK(ET)?|PORT|IP|VISIBLE_DEVICES|TMPDIR)"
+    r"|JOB_COMPLETION_INDEX|HOME|USER|LOGNAME|(OLD)?PWD|(PYTHON|LD_LIBRARY_)?PATH|TE?MP|SHELL|SHLVL|TERM|COLUMNS|LINES"
+    r"|DISPLAY|_"
+)
