@@ -32,6 +32,7 @@ _FENCE = re.compile(r"^```\w*[ \t]*$", re.MULTILINE)
 _JSON_COMMENT = re.compile(r"^[ \t]*+(?:#|//).*", re.MULTILINE)
 _JSON_START = re.compile(r"(?:\s*+(?:#|//).*+){0,50}\s*+(?:\{|\[\s*+[\[\]{])")
 _RULE = re.compile(r"-+(?: -+)+ *")
+_QUOTED = re.compile(r'^"(.*)"$')
 _MISSING = frozenset({"", "nan", "nat", "na", "n/a", "#n/a", "<na>", "null", "\\n"})
 
 
@@ -62,11 +63,15 @@ class InputTable:
     notes: list[str]
 
 
-def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> InputTable:
+def read_table(
+    path: Path, header_score: Callable[[Sequence[str]], int], is_unquoted: Callable[[Sequence[str]], bool]
+) -> InputTable:
     """Read a table, detecting its format, delimiter and header.
 
     Args:
         header_score: Rates a line's cells as the header, with 0 for none. The first best line is used.
+        is_unquoted: Tells by the header whether the table comes from a program that puts "|" between values and
+            never quotes them. Its rows may have more cells than it has columns.
 
     Raises:
         UsageError: If the file is unreadable, empty, malformed or too large.
@@ -81,7 +86,7 @@ def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> Inpu
         raise UsageError(f"{path} is empty")
     if _JSON_START.match(text):
         return _json_table(str(path), _JSON_COMMENT.sub("", text))
-    return _delimited_table(str(path), _with_delimiters(text), header_score)
+    return _delimited_table(str(path), _with_delimiters(text), header_score, is_unquoted)
 
 
 def with_nested(table: InputTable, names: Iterable[str]) -> InputTable:
@@ -158,7 +163,12 @@ def _with_delimiters(text: str) -> str:
     return output.getvalue()
 
 
-def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]], int]) -> InputTable:
+def _delimited_table(
+    name: str,
+    text: str,
+    header_score: Callable[[Sequence[str]], int],
+    is_unquoted: Callable[[Sequence[str]], bool],
+) -> InputTable:
     filled = (item for item in _lines(name, text, MAX_LINE_BYTES) if item[1].strip(_DELIMITERS + ' "\r\n'))
     head = list(islice(filled, HEADER_LINES))
     delimiters = _DELIMITERS
@@ -173,15 +183,18 @@ def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]
     if not any(scores):  # the first of the widest lines makes the best message
         scores = [len(cells) for _, _, cells in splits]
     start, delimiter, _ = splits[scores.index(max(scores))]
-    records = _records(name, islice(_lines(name, text, MAX_LINE_BYTES), start - 1, None), delimiter)
+    lines = islice(_lines(name, text, MAX_LINE_BYTES), start - 1, None)
+    records = _records(name, lines, delimiter)
     columns = tuple(next(records)[1])
+    if allows_surplus := delimiter == "|" and is_unquoted(columns):
+        records = _unquoted_records(lines, len(columns), dict(head)[start].rstrip().endswith("|"))
     _check_size(f"{name}:{start}", 0, len(columns))
     titles = sum(number < start for number, _ in head)
     notes = [f"Skipped the text above the header, which is on line {start}."] if titles else []
     return InputTable(
         where=f"{name}:{start}",
         columns=columns,
-        rows=_rows(name, columns, records, delimiter, notes),
+        rows=_rows(name, columns, records, delimiter, notes, allows_surplus=allows_surplus),
         delimiter=delimiter,
         notes=notes,
     )
@@ -230,12 +243,26 @@ def _records(name: str, lines: Iterator[tuple[int, str]], delimiter: str) -> Ite
         yield taken[0][0], cells
 
 
+def _unquoted_records(
+    lines: Iterator[tuple[int, str]], width: int, ends_with_delimiter: bool
+) -> Iterator[tuple[int, list[str]]]:
+    """Split each line at every "|". One with more than `width` cells keeps its empty ones, since they count."""
+    for number, line in lines:
+        text = line.rstrip().removesuffix("|") if ends_with_delimiter else line
+        cells = [cell.strip() for cell in text.split("|")]
+        if '"' in text:  # a spreadsheet may have added quotes
+            cells = [_QUOTED.sub(r"\1", cell) for cell in cells]
+        yield number, cells if len(cells) > width and any(cells) else _trimmed(cells)
+
+
 def _rows(
     name: str,
     columns: tuple[str, ...],
     records: Iterator[tuple[int, list[str]]],
     delimiter: str,
     notes: list[str],
+    *,
+    allows_surplus: bool,
 ) -> Iterator[Row]:
     header, count, comments = list(columns), 0, 0
     for number, cells in records:
@@ -248,7 +275,7 @@ def _rows(
         ):
             comments += 1
             continue
-        if len(cells) > len(columns):
+        if len(cells) > (MAX_COLUMNS if allows_surplus else len(columns)):
             raise UsageError(
                 f"{name}:{number}: {len(cells):,} values, but the header has {len(columns)} columns; "
                 f"put quotes around a value that contains {delimiter!r}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import compress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,18 +18,20 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import InputTable, is_missing, listed, read_table, with_nested
 from keepstep.sim.rates import CAUSES
+from keepstep.sim.slurm_history import SlurmHistory, outcome_places
+from keepstep.sim.slurm_tables import repaired_rows, working_command
 from keepstep.sim.trace_columns import (
     NESTED_CAUSE,
-    SACCTMGR,
     Columns,
     describe_columns,
     header_score,
+    layout_of,
     match_columns,
     with_units,
 )
 from keepstep.sim.trace_options import KINDS, TraceOptions, TraceRecord
 from keepstep.sim.trace_ranks import read_ranks
-from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, joined_outages, repair_times_h
+from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, repair_times_h
 from keepstep.sim.trace_times import TimeReader
 
 SAMPLE = "llama3"
@@ -57,12 +60,14 @@ class Trace:
         gpus: The size of the cluster that was observed, or None if nothing indicates it.
         duration_h: How long it was observed.
         assumptions: Sentences for the user.
+        simultaneous: Further nodes that were lost in one of `failures`. They do not add to the failure rate.
     """
 
     failures: list[TraceFailure]
     gpus: int | None
     duration_h: float
     assumptions: tuple[str, ...]
+    simultaneous: tuple[TraceFailure, ...] = ()
 
     def summary(self) -> str:
         """Return a phrase such as "3 failures on 41 GPUs in 720 h"."""
@@ -98,7 +103,19 @@ def read(path: Path, options: TraceOptions) -> Trace:
         options = replace(
             options, gpus=options.gpus or SAMPLE_RANKS, duration_h=options.duration_h or SAMPLE_DAYS * 24.0
         )
-    table = read_table(path, lambda cells: header_score(cells, options.columns))
+    try:
+        return _read(path, options)
+    except UsageError as error:
+        if (command := working_command(path)) is None:
+            raise
+        problem = str(error).removesuffix(": split the file")
+        raise UsageError(f"{problem}. This command writes a suitable trace: {command}") from None
+
+
+def _read(path: Path, options: TraceOptions) -> Trace:
+    table = read_table(
+        path, lambda cells: header_score(cells, options.columns), lambda header: layout_of(header).is_slurm
+    )
     if not table.columns:
         raise UsageError(f"{path} has no failures")
     table = with_nested(table, [*options.columns.values(), *options.where, NESTED_CAUSE])
@@ -114,13 +131,10 @@ def read(path: Path, options: TraceOptions) -> Trace:
     if rows and (named := with_units(columns, {"time": rows[0].time, "repair": rows[0].repair})):
         notes.append(f"Read {rows[0].where} as the columns' units.")
         columns, rows = named, rows[1:]
-    records = failures_among(rows, columns, filters, notes)
+    slurm = SlurmHistory(rows, columns, options, table.delimiter, notes) if columns.layout.is_slurm else None
+    records = slurm.failures(filters) if slurm else failures_among(rows, columns, notes)
     if not records:
         raise UsageError(f"{path} has no failures" + (" that match --where" if options.where else ""))
-    if columns.layout is SACCTMGR:
-        records = joined_outages(
-            records, TimeReader(records, columns, options, table.delimiter, []).times_h(), notes
-        )
     clock = TimeReader(records, columns, options, table.delimiter, notes)
     times_h, repairs_h = clock.times_h(), clock.repairs_h()
     if categories.has_events:
@@ -139,11 +153,22 @@ def read(path: Path, options: TraceOptions) -> Trace:
             records, times_h, kinds, ranks, repairs_h, strict=True
         )
     ]
+    simultaneous = tuple(compress(failures, (record.is_simultaneous for record in records)))
+    failures = list(compress(failures, (not record.is_simultaneous for record in records)))
     failures.sort(key=lambda failure: failure.time_h)
     if repeats := len(failures) - len(set(failures)):
         notes.append(f"Counted {_counted(repeats, 'row')} that repeat an earlier failure exactly.")
-    duration_h = _duration_h(failures[-1].time_h, clock.dated, options, notes)
-    return Trace(failures=failures, gpus=gpus, duration_h=duration_h, assumptions=(*table.notes, *notes))
+    if slurm and clock.dated and options.duration_h is None:
+        duration_h = slurm.period_h()
+    else:
+        duration_h = _duration_h(failures[-1].time_h, clock.dated, options, notes)
+    return Trace(
+        failures=failures,
+        gpus=gpus,
+        duration_h=duration_h,
+        assumptions=(*table.notes, *notes),
+        simultaneous=simultaneous,
+    )
 
 
 def _select(
@@ -154,17 +179,22 @@ def _select(
     categories: RowCategories,
     notes: list[str],
 ) -> list[TraceRecord]:
-    """Return the fields of the rows that match --where."""
+    """Return the fields of the rows that match --where, and of Slurm's that differ only in their outcome."""
     layout = columns.layout
     named = () if "cause" in options.columns else layout.causes
     causes = [place for name in named if (place := columns.find(name)) is not None]
     system = columns.find(layout.system) if layout.system else None
     records, total = [], 0
-    for row in table.rows:
+    outcomes = outcome_places(columns) if layout.is_slurm else set()
+    rows = (
+        repaired_rows(table, columns, {*columns.places.values(), *filters}) if layout.is_slurm else table.rows
+    )
+    for row in rows:
         total += 1
-        if any(row.cells[place].casefold() not in values for place, values in filters.items()):
+        unmatched = [place for place, values in filters.items() if row.cells[place].casefold() not in values]
+        if not outcomes.issuperset(unmatched):
             continue
-        fields = {
+        fields: dict[str, Any] = {
             of: cell for of, place in columns.places.items() if not is_missing(cell := row.cells[place])
         }
         if cause := next(
@@ -174,7 +204,9 @@ def _select(
         categories.add(row.cells)
         if categories.event_place is not None:
             fields["event"] = row.cells[categories.event_place]
-        record = TraceRecord(row.where, system="" if system is None else row.cells[system], **fields)
+        record = TraceRecord(
+            row.where, system="" if system is None else row.cells[system], is_selected=not unmatched, **fields
+        )
         # pandas writes an empty row as its index and missing values.
         if any(fields.values()) or any(
             name and not is_missing(cell) for name, cell in zip(columns.names, row.cells, strict=True)
@@ -183,7 +215,8 @@ def _select(
     used = [*filters, *causes, system, categories.event_place if categories.has_events else None]
     notes += describe_columns(columns, [place for place in used if place is not None])
     if filters:
-        notes.append(f"Selected {len(records):,} of {_counted(total, 'row')} (--where).")
+        selected = sum(record.is_selected for record in records)
+        notes.append(f"Selected {selected:,} of {_counted(total, 'row')} (--where).")
     if system is not None and len(systems := dict.fromkeys(record.system for record in records)) > 1:
         example = f"--where {columns.names[system]}={next(iter(systems))}"
         notes.append(f"Warning: the trace mixes {len(systems):,} systems. Select one, as in {example}.")

@@ -77,6 +77,7 @@ class KnownColumns:
     node_gpus: int | None = None
     date_order: str | None = None
     time_unit: str | None = None
+    is_slurm: bool = False
 
     def fits(self, keys: Sequence[str]) -> bool:
         return key(OWN_NAMES["time"]) not in keys and all(key(name) in keys for name in self.columns.values())
@@ -86,7 +87,9 @@ _GENERIC = KnownColumns(name="", columns={})
 SACCT = KnownColumns(
     name="Slurm's sacct",
     columns={"time": "End", "job": "JobID", "state": "State"},
-    optional={"cause": "State", "node": "NodeList"},
+    optional={"cause": "State", "node": "NodeList", "start": "Start"},
+    system="Cluster",
+    is_slurm=True,
 )
 SACCTMGR = KnownColumns(
     name="Slurm's sacctmgr show event",
@@ -94,6 +97,7 @@ SACCTMGR = KnownColumns(
     optional={"cause": "Reason", "state": "State"},
     kind="node",
     system="Cluster",
+    is_slurm=True,
 )
 NESTED_CAUSE = "fault_type.Class"
 _LAYOUTS = (
@@ -187,6 +191,9 @@ def match_columns(table: InputTable, chosen: Mapping[str, str]) -> Columns:
     for of, name in chosen.items():
         if name:
             columns.require(name, table.where, f"--column {of}")
+    lacks_time = "time" not in columns.places or columns.name("time") == "Elapsed"
+    if lacks_time and "time" not in chosen and _is_from_sacct(columns.names):
+        raise UsageError(f"{table.where}: no column 'End', which tells when a job failed")
     if "time" not in columns.places:
         raise UsageError(
             f"{table.where}: no time column (such as time_h or timestamp) among {listed(table.columns)}; "
@@ -231,10 +238,29 @@ def _stem(name: str) -> str:
     return "".join(words)
 
 
+def _is_from_sacct(names: Sequence[str]) -> bool:
+    """Recognize a format that lacks some of `SACCT.columns`, by Slurm's own spelling."""
+    return "State" in names and not {"JobID", "JobIDRaw", "NodeList"}.isdisjoint(names)
+
+
+def layout_of(names: Sequence[str]) -> KnownColumns:
+    """Return the layout that a header belongs to."""
+    keys = [key(name) for name in names]
+    if known := next((layout for layout in _LAYOUTS if layout.fits(keys)), None):
+        return known
+    if not _is_from_sacct(names) or key(OWN_NAMES["time"]) in keys:
+        return _GENERIC
+    return SACCT if "End" in names or "Start" in names else _GENERIC
+
+
 def _match(names: tuple[str, ...], chosen: Mapping[str, str]) -> Columns:
     keys, stems = [key(name) for name in names], [_stem(name) for name in names]
-    columns = Columns(names, next((one for one in _LAYOUTS if one.fits(keys)), _GENERIC))
+    columns = Columns(names, layout_of(names))
     places, given = columns.places, {**columns.layout.columns, **columns.layout.optional, **chosen}
+    if columns.layout is SACCT and "JobIDRaw" in names:
+        given["job"] = "JobIDRaw"
+    if columns.layout is SACCT and "end" not in keys:
+        del given["start"]  # which leaves that column free to be the time
     for of, name in given.items():
         if name and (place := columns.find(name)) is not None:
             places[of] = place

@@ -37,7 +37,12 @@ class TraceOptions:
 
 @dataclass(slots=True)
 class TraceRecord:
-    """The location of a row, and the text of each field. A missing value is ""."""
+    """The location of a row, and the text of each field. A missing value is "".
+
+    Attributes:
+        is_selected: False if --where rules it out as a failure, but it still shows what was observed.
+        is_simultaneous: It is a further node of a failure that another record stands for.
+    """
 
     where: str
     time: str = ""
@@ -53,3 +58,6 @@ class TraceRecord:
     job: str = ""
     state: str = ""
     event: str = ""
+    start: str = ""
+    is_selected: bool = True
+    is_simultaneous: bool = False

@@ -100,7 +100,7 @@ def _of_nodes(
 
     per_node = columns.layout.node_gpus or options.node_gpus
     cells = dict.fromkeys(cell for cell in map(node, rows) if cell[1] not in ("", "-", "none assigned"))
-    lists = _host_lists([text for _, text in cells], notes)
+    lists = host_lists([text for _, text in cells], notes)
     names = sorted(
         {(system, name) for system, text in cells for name in lists.get(text, [text])}, key=_natural
     )
@@ -134,7 +134,7 @@ def _of_nodes(
     return ranks, options.gpus or nodes * per_node
 
 
-def _host_lists(cells: Sequence[str], notes: list[str]) -> dict[str, list[str]]:
+def host_lists(cells: Sequence[str], notes: list[str]) -> dict[str, list[str]]:
     """Expand the cells that are host lists, such as gpu[01-04]."""
     lists, left, malformed = {}, MAX_LISTED_NODES, []
     for text in cells:

@@ -1,17 +1,16 @@
-"""Tell a trace's failures from its other rows: repairs, planned work and jobs that did not fail."""
+"""Tell a trace's failures from its other rows, such as repairs. For Slurm's tables, see `slurm_history`."""
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
 
-from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.text import counted
 from keepstep.inputs.messages import quoted, shortened
 from keepstep.inputs.tables import is_missing, listed
-from keepstep.sim.trace_columns import SACCT, SACCTMGR, Columns, key
+from keepstep.sim.trace_columns import Columns, key
 from keepstep.sim.trace_options import TraceRecord
 
 _MAX_CATEGORIES = 50  # a column with more values holds names or free text
@@ -23,11 +22,6 @@ _NO_FAILURE = re.compile(
     f"{_END.pattern}|{_SUBJECT}(?:complete|completed|succe|ok$|healthy|pass|running|cancel|repaired|recover"
     "|resolved|restored|resume|clear|maint|planned).*"
 )
-# sacct shortens long states, and appends who cancelled a job.
-_OTHER_JOB_STATES = re.compile(
-    "COMPLET|CANCELLED|TIMEOUT|DEADLINE|PREEMPTED|RUNNING|PENDING|SUSPENDED|REQUEUED|RESIZING|REVOKED|BOOT_FAIL"
-)
-_PLANNED_NODE_STATES = re.compile(r"MAINT|FUTURE|POWER|REBOOT|[~$@]")
 
 
 class RowCategories:
@@ -43,7 +37,7 @@ class RowCategories:
         self._values: dict[int, set[str]] = {
             place: set() for place in range(len(columns.names)) if place not in used and place not in filtered
         }
-        if columns.layout in (SACCT, SACCTMGR) or columns.layout.only_with_cause:  # see `failures_among`
+        if columns.layout.is_slurm or columns.layout.only_with_cause:  # these have rules of their own
             self._values.clear()
         self.event_place: int | None = None
 
@@ -99,57 +93,13 @@ def repair_times_h(records: Sequence[TraceRecord], times_h: Sequence[float]) -> 
     return durations_h
 
 
-def failures_among(
-    rows: list[TraceRecord], columns: Columns, filtered: Collection[int], notes: list[str]
-) -> list[TraceRecord]:
-    """Apply a known layout's rules. They leave the columns at the positions `filtered` to --where."""
-    chosen = {field for field, place in columns.places.items() if place in filtered}
-    reasons = [_reason_to_skip(row, columns, chosen) for row in rows]
-    for reason, count in Counter(filter(None, reasons)).items():
-        notes.append(f"Skipped {counted(count, 'row')} {reason}: no failure.")
-    records = [row for row, reason in zip(rows, reasons, strict=True) if reason is None]
-    is_default = columns.layout is SACCT and "state" not in chosen
-    if is_default and (others := sum(record.state.upper() != "NODE_FAIL" for record in records)):
+def failures_among(rows: list[TraceRecord], columns: Columns, notes: list[str]) -> list[TraceRecord]:
+    """Leave out the rows in which a known layout describes machines that did not fail."""
+    if not (columns.layout.only_with_cause and "cause" in columns.places):
+        return rows
+    records = [row for row in rows if row.cause]
+    if skipped := len(rows) - len(records):
         notes.append(
-            f"Warning: {counted(others, 'job')} may have failed by an error of the script. "
-            "To count only lost nodes, pass --where State=NODE_FAIL."
+            f"Skipped {counted(skipped, 'row')} without {quoted(columns.name('cause'))}: no failure."
         )
     return records
-
-
-def _reason_to_skip(row: TraceRecord, columns: Columns, chosen: Collection[str]) -> str | None:
-    layout = columns.layout
-    if layout is SACCT:
-        if re.fullmatch(r"[\d_+]+\.\S+", row.job):
-            return "of job steps"
-        if "state" not in chosen and _OTHER_JOB_STATES.match(row.state.upper()):
-            return f"in the state {quoted(row.state.split()[0])}"
-    elif layout is SACCTMGR:
-        if "node" in columns.places and not row.node:
-            return "about the whole cluster"
-        if ("state" not in chosen and _PLANNED_NODE_STATES.search(row.state.upper())) or (
-            "cause" not in chosen and meaning_of({"detail": row.cause}) is Meaning.PLANNED
-        ):
-            return "of planned work or power saving"
-    elif layout.only_with_cause and "cause" in columns.places and not row.cause:
-        return f"without {quoted(columns.name('cause'))}"
-    return None
-
-
-def joined_outages(
-    records: list[TraceRecord], times_h: Sequence[float], notes: list[str]
-) -> list[TraceRecord]:
-    """Slurm starts another event whenever the state or the reason of an unavailable node changes."""
-    outages: list[TraceRecord] = []
-    by_end: dict[tuple[str, str, str], TraceRecord] = {}
-    # An event without a duration precedes the one that starts with it.
-    for _, record in sorted(
-        zip(times_h, records, strict=True), key=lambda pair: (pair[0], pair[1].end != pair[1].time)
-    ):
-        if (outage := by_end.pop((record.system, record.node, record.time), record)) is record:
-            outages.append(record)
-        outage.end = record.end
-        by_end[record.system, record.node, record.end] = outage
-    if joined := len(records) - len(outages):
-        notes.append(f"Joined {counted(joined, 'row')} to an outage of the same node that had not ended.")
-    return outages

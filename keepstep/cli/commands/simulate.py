@@ -74,9 +74,10 @@ def simulate(
         node_gpus=node_gpus,
     )
     loaded = read(Path(trace), options)
-    if len(loaded.failures) > MAX_FAILURES:
+    failures = sorted([*loaded.failures, *loaded.simultaneous], key=lambda failure: failure.time_h)
+    if len(failures) > MAX_FAILURES:
         raise UsageError(
-            f"{trace} has {len(loaded.failures):,} failures, and the limit for a simulation is "
+            f"{trace} has {len(failures):,} failures, and the limit for a simulation is "
             f"{MAX_FAILURES:,}: select fewer with --where, or split the file"
         )
     if loaded.gpus is not None and loaded.gpus > gpus:
@@ -84,8 +85,8 @@ def simulate(
     if not as_json:
         echo(*loaded.describe())
     log_line = (lambda text: echo(text, err=True)) if verbose else lambda text: None
-    with progress_bar("Simulating", len(loaded.failures)) as advance:
-        found = replay(month, loaded.failures, log_line, advance=advance)
+    with progress_bar("Simulating", len(failures)) as advance:
+        found = replay(month, failures, log_line, advance=advance)
     if as_json:
         echo_json({**json_body(month, found), "trace": loaded.body()})
     else:

@@ -64,6 +64,11 @@ def meaning_of(signal: Mapping[str, Any]) -> Meaning:
     return Meaning.UNCLEAR
 
 
+def names_fault(text: str) -> bool:
+    """Return whether `text` has a word for a fault, even beside one for planned work."""
+    return _has(text, _FAULT)
+
+
 def _any_of(words: str) -> re.Pattern[str]:
     either = "|".join(word.replace("*", r"\w*").replace("-", " ?") for word in words.split())
     return re.compile(rf"(?<!\bno )(?<!\bwithout )\b(?:{either})\b")

@@ -2,10 +2,13 @@
 
 import itertools
 import json
+from datetime import datetime, timedelta
 
 import pytest
 
+from keepstep.cli.main import run
 from keepstep.errors import UsageError
+from keepstep.inputs import tables
 from keepstep.sim.trace import read
 from keepstep.sim.trace_options import TraceOptions
 
@@ -125,3 +128,119 @@ def test_host_lists_have_a_limit(trace_of):
 
 def test_row_of_units_may_follow_a_date_column(trace_of):
     assert times(trace_of("Date,Downtime\n,min\n2025-01-03,90\n")) == [(0, 1.5)]
+
+
+LOST_NODES = {"State": ["NODE_FAIL"]}
+EVENTS = "NodeName|TimeStart|TimeEnd|State|Reason"
+
+
+def at(hours, seconds=0):
+    return (datetime(2026, 3, 1) + timedelta(hours=hours, seconds=seconds)).isoformat()
+
+
+def table(*lines):
+    return "\n".join(lines) + "\n"
+
+
+@pytest.mark.parametrize("job", ["JobID", "JobIDRaw"])
+def test_size_and_period_come_from_all_jobs_of_the_chosen_partition(trace_of, job):
+    text = table(
+        f"{job}|State|End|NodeList|Partition",
+        f"1|COMPLETED|{at(0)}|gpu[1-8]|gpu",
+        f"2|NODE_FAIL|{at(40)}|gpu1|gpu",
+        f"2.0|NODE_FAIL|{at(41)}|gpu1|gpu",
+        f"3|TIMEOUT|{at(100)}|gpu9|gpu",
+        f"4|NODE_FAIL|{at(50)}|cpu[1-99]|cpu",
+    )
+    trace = trace_of(text, where=LOST_NODES | {"Partition": ["gpu"]})
+    assert trace.summary() == "1 failure on 72 GPUs in 100 h" and not warnings(trace)
+
+
+def test_jobs_of_a_lost_node_are_one_failure(trace_of):
+    jobs = [f"{job}|NODE_FAIL|{at(hours, job)}|gpu[1,{job}]" for hours in (0, 9) for job in range(2, 10)]
+    trace = trace_of(table("JobID|State|End|NodeList", *jobs))
+    assert times(trace) == [(0, None), (9, None)] and not trace.simultaneous
+    assert "--trace-gpus" in warnings(trace) and "--trace-duration" in warnings(trace)
+
+
+@pytest.mark.parametrize(
+    ("events", "counts", "warns"),
+    [
+        (["DRAIN|maintenance", "DOWN|Node unexpectedly rebooted"], False, False),
+        (["DRAIN|ticket 7", "DRAIN|BIOS update", "DOWN*|Not responding"], False, False),
+        (["DRAIN|Reboot ASAP"], False, False),
+        (["DOWN*|Reboot ASAP : Not responding"], False, False),
+        (["MAINT|NHC: mount missing"], False, False),
+        (["DOWN|Node unexpectedly rebooted", "DRAIN|maintenance"], True, False),
+        (["DRAIN|dmesg | grep Xid"], True, False),
+        (["DRAIN|Xid 79, RMA scheduled"], True, True),
+        (["REBOOT|ECC errors"], True, True),
+        (["DRAIN|ticket 7"], True, True),
+    ],
+)
+def test_outage_is_classified_by_its_first_known_reason(trace_of, events, counts, warns):
+    rows = [f"n2|{at(hours)}|{at(hours + 1)}|{event}" for hours, event in enumerate(events, 10)]
+    trace = trace_of(table(EVENTS, f"n1|{at(0)}|{at(1)}|DOWN*|Not responding", *rows), gpus=64)
+    assert times(trace)[1:] == [(10, len(events))] * counts
+    assert bool(warnings(trace)) == warns
+
+
+def test_where_does_not_hide_the_maintenance_around_an_event(trace_of):
+    rows = [f"n{node}|{at(node)}|{at(9)}|DOWN|Not responding" for node in (1, 2)]
+    text = table(EVENTS, f"n1|{at(0)}|{at(1)}|DRAIN|maintenance", *rows)
+    assert times(trace_of(text, where={"State": ["DOWN"]})) == [(0, 7)]
+
+
+def test_nodes_that_fail_together_count_once_but_are_all_replayed(trace_of, tmp_path, capsys):
+    trace = trace_of(
+        table(EVENTS, *(f"n{node}|{at(0, node)}|{at(1)}|DOWN*|Not responding" for node in range(3)))
+    )
+    assert len(trace.failures) == 1
+    assert run(["simulate", str(tmp_path / "trace"), "--gpus", "32", "--json"]) == 0
+    assert len(json.loads(capsys.readouterr().out)["failures"]) == 3
+
+
+def test_outage_from_long_before_the_others_gets_a_warning(trace_of):
+    text = table(EVENTS, f"n1|{at(-9000)}|Unknown|DOWN|dead", f"n2|{at(0)}|{at(1)}|DOWN|dead")
+    assert "unclear when the records begin" in warnings(trace_of(text))
+
+
+def test_shortened_node_name_gets_a_warning(trace_of):
+    trace = trace_of(
+        aligned(table(EVENTS, *(f"compute-+|{at(hours)}|{at(9)}|DOWN|dead" for hours in range(3))))
+    )
+    assert len(trace.failures) == 3 and "shortened values of 'NodeName'" in warnings(trace)
+
+
+@pytest.mark.parametrize("line_end", ["", "|"])
+@pytest.mark.parametrize(
+    ("name", "constraints", "command"),
+    [("a|b", "", ""), ("a", "a100|h100", ""), ('"a||b', "x|y|z", 'sbatch --wrap "a | b"')],
+)
+def test_free_text_may_hold_bars_and_quotes(trace_of, name, constraints, command, line_end):
+    text = table(
+        f"JobID|JobName|State|Constraints|End|NodeList|SubmitLine{line_end}",
+        f"1|{name}|NODE_FAIL|{constraints}|{at(0)}|gpu[1-2]|{command}{line_end}",
+        f"2|{name}|COMPLETED|{constraints}|{at(5)}|gpu3|{command}{line_end}",
+    )
+    trace = trace_of(text)
+    assert trace.summary() == "1 failure on 24 GPUs in 5 h" and not warnings(trace)
+
+
+def test_bar_that_fits_two_columns_gets_a_warning(trace_of):
+    text = table("JobID|State|End|JobName|NodeList|Constraints", f"1|NODE_FAIL|{at(0)}|a|gpu1|a100|h100")
+    assert "unclear which value" in warnings(trace_of(text))
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("JobID|State|Elapsed\n1|FAILED|00:10:00\n", "no column 'End'"),
+        (f"JobID|State|End\n1|FAILED|{at(0)}|x\n", "4 values"),
+        (JOBS, "limit of 5 lines"),
+    ],
+)
+def test_refusal_of_slurms_output_gives_the_command(trace_of, monkeypatch, text, problem):
+    monkeypatch.setattr(tables, "MAX_LINES", 5)
+    with pytest.raises(UsageError, match=f"{problem}.* sacct --allusers --allocations"):
+        trace_of(text)
