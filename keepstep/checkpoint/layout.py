@@ -17,6 +17,7 @@ SUMS = "SHA256SUMS"
 DCP_METADATA = ".metadata"
 DCP_METADATA_CLAIM = ".metadata.claim"
 
+_MARKER_PREFIX = ".keepstep-"
 _OWN_FILE = re.compile(
     r"(manifest\.(json|draft)|SHA256SUMS|ABANDONED|\.metadata(\.claim)?|rank-\d+\.(json|state)|[0-9a-f]{32}\.distcp)"
     r"((\.[0-9a-f]{8})?\.tmp)?"
@@ -40,12 +41,22 @@ def is_own_file(name: str) -> bool:
 
 def _marker(path: Path) -> Path:
     # The marker includes the directory's name, so a copy or a renamed checkpoint belongs to the user.
-    return path / f".keepstep-{path.name}"
+    return path / f"{_MARKER_PREFIX}{path.name}"
 
 
 def is_own_directory(path: Path) -> bool:
     """Return whether Keepstep created this directory under this name. It deletes no others."""
     return not os.path.islink(path) and os.path.lexists(_marker(path))
+
+
+def has_checkpoint_files(path: Path) -> bool:
+    """Return whether a directory holds some of a checkpoint, under whichever name. Raises OSError."""
+    # A copy may lack the marker. Other programs also write manifests, checksums and DCP's metadata.
+    return any(
+        name.startswith(f"{_MARKER_PREFIX}step-")
+        or (is_own_file(name) and name.endswith((".state", ".distcp")))
+        for name in os.listdir(path)
+    )
 
 
 def disown(path: Path) -> None:

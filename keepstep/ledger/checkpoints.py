@@ -10,6 +10,8 @@ import contextlib
 import dataclasses
 import fcntl
 import os
+import re
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -25,11 +27,12 @@ from keepstep.checkpoint.manifest import (
 )
 
 _LOCK_PREFIX = ".keepstep-lock-"
+_CHECKPOINT_NAME = re.compile(r"step-\d+-.+-g\d+r?")
 
 
 @dataclass(frozen=True, slots=True)
 class ListedCheckpoint:
-    """A checkpoint that has a manifest.
+    """A checkpoint, as its manifest describes it.
 
     Attributes:
         problem: Why the manifest cannot be used. If it is set, only `name` and `newer` are meaningful.
@@ -76,6 +79,35 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedC
         return entry.newer and not written_ns, sequence, written_ns, entry.name
 
     return [entry for entry, _ in sorted(found, key=age, reverse=True)]
+
+
+def unlisted_checkpoints(directory: Path, listed: Collection[str]) -> list[ListedCheckpoint]:
+    """Return what a resume ignores: checkpoints without a manifest, and renamed ones with an unusable manifest."""
+    found = []
+    for path in sorted(_directories(directory, None), reverse=True):
+        if path.name in listed or path.name == "lost+found":
+            continue
+        try:
+            # An interrupted copy may have created only the directory.
+            is_empty = _CHECKPOINT_NAME.fullmatch(path.name) and not os.listdir(path)
+            if is_empty or layout.has_checkpoint_files(path):
+                found.append(describe_checkpoint(path))
+        except FileNotFoundError:
+            continue  # a running job has deleted it
+        except PermissionError:
+            found.append(describe_checkpoint(path))
+    return found
+
+
+def is_in_progress(path: Path) -> bool:
+    """Return whether a running job is writing or deleting the checkpoint at `path`. Changes no file."""
+    if os.path.lexists(path / layout.MANIFEST):
+        return False
+    for file in path.absolute().parent.glob(f"{_LOCK_PREFIX}*"):
+        is_of_run = f"-{file.name.removeprefix(_LOCK_PREFIX)}-" in path.name
+        if is_of_run and _CHECKPOINT_NAME.fullmatch(path.name) and _is_held(file, deletes_stale=False):
+            return True
+    return False
 
 
 def describe_checkpoint(path: Path) -> ListedCheckpoint:
@@ -228,12 +260,13 @@ def other_runs(directory: Path, run: str) -> list[str]:
     return [other for other, file in runs.items() if other != run and _is_held(file)]
 
 
-def _is_held(file: Path) -> bool:
-    """Return whether a process holds this lock file, and delete it if none does."""
+def _is_held(file: Path, *, deletes_stale: bool = True) -> bool:
+    """Return whether a process holds this lock file, and by default delete it if none does."""
     try:
         with open(file, "r+b" if os.access(file, os.W_OK) else "rb") as stream:
             fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            file.unlink()
+            if deletes_stale:
+                file.unlink()
     except BlockingIOError:
         return True
     except OSError:

@@ -15,6 +15,7 @@ from keepstep.exit_codes import EXIT_FAILED
 if TYPE_CHECKING:
     from keepstep.ledger.checkpoints import ListedCheckpoint
 
+_IN_PROGRESS = "a running job is writing or deleting it"
 
 _Source = Annotated[
     Path,
@@ -35,7 +36,7 @@ def list_(
     path: _Source,
     as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """List checkpoints, newest first."""
+    """List checkpoints, newest first, and then incomplete ones."""
     from dataclasses import asdict
 
     found = _find(path)
@@ -55,15 +56,20 @@ def list_(
 def verify(path: _Source) -> None:
     """Compare every file with its checksum.
 
-    Exits with 1 if any checkpoint is damaged or cannot be read.
+    Exits with 1 if any checkpoint is damaged, incomplete or cannot be read, unless a running job is writing it.
     """
     from keepstep.checkpoint.manifest import problems_of
     from keepstep.client.views.progress_bar import progress_bar
+    from keepstep.ledger.checkpoints import is_in_progress
 
     is_intact = True
     for folder, entry in _find(path).items():
         with progress_bar("Bytes verified", entry.size_bytes) as advance:
-            problems = problems_of(folder, advance)
+            problems = [entry.problem] if entry.problem else problems_of(folder, advance)
+        # Verifying takes long enough for a running job to rotate its checkpoints.
+        if problems and (entry.problem == _IN_PROGRESS or is_in_progress(folder) or not folder.exists()):
+            echo(f"{entry.name}: {_IN_PROGRESS}")
+            continue
         echo(*(f"{entry.name}: {text}" for text in problems or ["intact"]))
         is_intact &= not problems
     if not is_intact:
@@ -85,7 +91,10 @@ def export(
 
     from keepstep.client.views.progress_bar import progress_bar
 
-    folder, entry = next(iter(_find(path).items()))
+    found = _find(path)
+    folder, entry = next(iter(found.items()))
+    if entry.problem:
+        raise KeepstepError(f"cannot export {entry.name}: {entry.problem}")
     if importlib.util.find_spec("torch") is None:
         raise UsageError("keepstep checkpoint export needs PyTorch: install torch")
     from keepstep.checkpoint.safetensors_export import SafetensorsExport
@@ -107,20 +116,40 @@ def export(
     )
     if entry.has_nan:
         warn(f"warning: {entry.name} has NaN weights: `keepstep checkpoint list` shows which others do")
+    if entry.abandoned:
+        warn(f"warning: {entry.name} was abandoned in a resize: training went on without it")
+    for other in found.values():
+        if other.problem:
+            warn(f"warning: skipped {other.name}, which may be newer: {other.problem}")
     for warning in plan.warnings:
         warn(f"warning: {warning}")
 
 
 def _find(path: Path) -> dict[Path, ListedCheckpoint]:
-    """Return the checkpoints in or at `path`, newest first. Raises UsageError if there is none."""
-    from keepstep.checkpoint.layout import MANIFEST
-    from keepstep.ledger.checkpoints import describe_checkpoint, list_checkpoints
+    """Return the checkpoints in or at `path`: newest first, and then those that a resume ignores.
+
+    Raises:
+        UsageError: If there is none.
+    """
+    from dataclasses import replace
+
+    from keepstep.checkpoint.layout import MANIFEST, has_checkpoint_files
+    from keepstep.ledger import checkpoints
 
     try:
-        if found := {path / entry.name: entry for entry in list_checkpoints(path)}:
-            return found
-        if MANIFEST in os.listdir(path):
-            return {path: describe_checkpoint(path.absolute())}
+        entries = checkpoints.list_checkpoints(path)
+        entries += checkpoints.unlisted_checkpoints(path, {entry.name for entry in entries})
+        found = {path / entry.name: entry for entry in entries}
+        if not found and (MANIFEST in os.listdir(path) or has_checkpoint_files(path)):
+            found = {path: checkpoints.describe_checkpoint(path.absolute())}
     except OSError as error:
         raise UsageError(f"cannot read {path}: {in_short(error)}") from None
-    raise UsageError(f"{path} has no complete checkpoint: pass a job's --checkpoint-dir")
+    if not found:
+        raise UsageError(f"{path} has no complete checkpoint: pass a job's --checkpoint-dir")
+    for folder, entry in found.items():
+        if entry.problem and not entry.newer and not os.path.lexists(folder / MANIFEST):
+            problem = f"incomplete: it has no {MANIFEST}, as after an interrupted save or copy"
+            found[folder] = replace(
+                entry, problem=_IN_PROGRESS if checkpoints.is_in_progress(folder) else problem
+            )
+    return found

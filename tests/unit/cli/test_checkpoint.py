@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from keepstep.checkpoint import writer
 from keepstep.checkpoint.pieces import Piece, ShardPosition
 from keepstep.cli.main import run
-from keepstep.ledger.checkpoints import commit
+from keepstep.ledger.checkpoints import commit, hold
 
 WEIGHT = torch.arange(3 * 5 * 7, dtype=torch.bfloat16).view(3, 5, 7)
 
@@ -136,3 +136,41 @@ def test_list_follows_the_order_of_commits(tmp_path, capsys):
     assert [entry["step"] for entry in json.loads(capsys.readouterr().out)] == [4, 9]
     assert checkpoint("list", tmp_path) == 0
     assert capsys.readouterr().out.startswith("step-4: step 4, 1 rank, transparent")
+
+
+@pytest.mark.parametrize("fault", ["corrupt", "no manifest", "no manifest or marker"])
+def test_every_command_names_a_checkpoint_that_a_resume_ignores(tmp_path, capsys, fault):
+    _, new = (save(tmp_path, step, [[whole(WEIGHT, "model", "w")]]) for step in (1, 2))
+    best = new.rename(tmp_path / "best")
+    (best / "manifest.json").write_text("")
+    if fault != "corrupt":
+        (best / "manifest.json").unlink()
+    if "marker" in fault:
+        (best / ".keepstep-step-2").unlink()
+    assert checkpoint("verify", best) == 1
+    capsys.readouterr()
+    assert checkpoint("verify", tmp_path) == 1 and "best: " in capsys.readouterr().out
+    assert checkpoint("list", tmp_path) == 0 and "best: " in capsys.readouterr().out
+    assert checkpoint("export", tmp_path, tmp_path / "out") == 0 and "skipped best" in capsys.readouterr().err
+
+
+def test_incomplete_checkpoint_passes_only_while_its_job_runs(tmp_path, capsys):
+    (tmp_path / "step-000000002-abc123-g0").mkdir()
+    running, other = hold(tmp_path, "abc123"), hold(tmp_path, "def456")
+    assert checkpoint("verify", tmp_path) == 0 and "a running job" in capsys.readouterr().out
+    running.close()
+    assert checkpoint("verify", tmp_path) == 1 and "incomplete" in capsys.readouterr().out
+    other.close()
+
+
+def test_verify_ignores_the_checkpoints_of_other_programs(tmp_path):
+    save(tmp_path, 1, [[whole(WEIGHT, "model", "w")]])
+    (tmp_path / "own").mkdir()
+    for name in ("manifest.json", ".metadata", "__0_0.distcp"):
+        (tmp_path / "own" / name).touch()
+    assert checkpoint("verify", tmp_path) == 0
+
+
+def test_export_says_that_a_checkpoint_was_abandoned(tmp_path, capsys):
+    (save(tmp_path, 1, [[whole(WEIGHT, "model", "w")]]) / "ABANDONED").touch()
+    assert checkpoint("export", tmp_path, tmp_path / "out") == 0 and "abandoned in" in capsys.readouterr().err
