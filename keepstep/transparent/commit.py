@@ -20,6 +20,7 @@ from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.drill.source import DrillSource
+from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
@@ -185,6 +186,7 @@ class CommitCoordinator:
         session = self._session
         self._faults.check_device()
         self._faults.end_block()
+        self._collectives.await_tasks()
         self._files.end_segment()
         if self._uses_barriers:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
@@ -264,6 +266,7 @@ class CommitCoordinator:
         session = self._session
         steps = session.segment.step
         self._faults.check_device()
+        self._collectives.await_tasks()
         self._files.end_segment()
         self._state_reports.at_end()
         self._saver.finish()
@@ -291,6 +294,7 @@ class CommitCoordinator:
         self._committed_ns = session.segment.phase_since_ns = now_ns
         if self._captures:
             self._files.begin_segment()
+            tasks.begin_segment()
         if self._faults.ordered:
             self._faults.note_block_time()
             self._faults.at("between")

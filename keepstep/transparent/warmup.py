@@ -46,6 +46,7 @@ class WarmUp:
         """Capture this process's own state, which a restore is matched against."""
         self._step, self._obstacles = self._step + 1, None
         compiler_loading.publish_compiler_settings()
+        self._script.collectives.await_tasks()
         captured = self._script.capture(point, self._step)
         self._site = captured.state.site
         return captured

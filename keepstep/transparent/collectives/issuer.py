@@ -32,6 +32,7 @@ from keepstep.transparent.collectives.operations.results import Key, WarmupResul
 from keepstep.transparent.collectives.operations.routing import Router
 from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.collectives.operations.work import PendingWork
+from keepstep.transparent.executor_tasks import SubmitSite, tasks
 from keepstep.transparent.problems import Problem
 from keepstep.worker.groups import fake_collectives
 from keepstep.worker.groups.barriers import BARRIER_TAG
@@ -39,7 +40,7 @@ from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.groups.work import BatchWork, DoneWork
+from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer
 from keepstep.worker.process import error_classifier
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.error_origin import at_script_line
@@ -49,7 +50,10 @@ from keepstep.worker.session.timeouts import timeout_s
 POLL_S = 0.05  # a failure does not notify the log's condition
 _UNSET_TIMEOUT = torch.distributed.BarrierOptions().timeout
 
-IN_THREAD = ("it runs in a thread of the script, which a replay cannot order", "Call it in the main thread.")
+IN_THREAD = (
+    "it runs in a thread of the script, which a replay cannot order",
+    "Call it in the main thread, or on CPU tensors in a ThreadPoolExecutor task that ends before the next step.",
+)
 NOT_REPLAYABLE = (
     "it has no fixed source, or passes tensors by keyword to the group",
     "Use the functions of torch.distributed, and pass src= to recv().",
@@ -164,6 +168,9 @@ class Issuer:
             return DoneWork(tensors_in(arguments[0]))
         if self.redirected and (run := self.redirected.get((threading.get_ident(), group.spec.key))):
             return _one_work([run(name, *arguments, **options) for name, arguments, options in calls])
+        if (task := tasks.current()) is not None:
+            # This precedes the look at `is_in_segment`, so a commit point that ends the segment meanwhile sees it.
+            task.site.communicates = True
         if groups.warming_up:
             groups.faked_collectives += len(calls)
             return _one_work([self._fake(group, mode, *call) for call in calls])
@@ -174,7 +181,7 @@ class Issuer:
         if name == "barrier" and group.spec.uses_nccl:
             self._before_device_barrier(group, arguments[0].device_ids)
         if _is_script_thread():
-            return self._pass_through(group, calls, mode, IN_THREAD)
+            return self._issue_in_thread(group, calls, mode)
         groups.collectives += len(calls)
         self._segment.collectives = groups.collectives  # shows which rank is missing in a hang
         if sample is not None and sample.is_cuda and torch.cuda.is_current_stream_capturing():
@@ -189,6 +196,22 @@ class Issuer:
         if parsed[0].device.type == "cuda" and (link := self._direct_link(group, parsed, names, mode)):
             return self._launch_direct(link, group, calls, parsed, names, mode)
         return self._log_and_launch(group, parsed, names, mode)
+
+    def _issue_in_thread(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
+        """Log the gloo collectives of this segment's thread pool tasks, and pass all others through.
+
+        The choice is each rank's own, because both put the same operation on the wire. Threads interleave
+        differently on each rank, and NCCL could deadlock if a replay launched its groups in those orders.
+        """
+        task = tasks.current()
+        is_awaited = task is not None and task.is_in_segment and task.site.allowance_s >= 0
+        is_logging = self._log.retains or self.agreement is not None
+        if task and is_awaited and is_logging and all(is_replayable(*call[:2]) for call in calls):
+            parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
+            if all(call.device.type == "cpu" and call.name not in MESSAGES for call in parsed):
+                names = [_channel_name(group, call) for call in parsed]
+                return self._log_and_launch(group, parsed, names, mode, task.site)
+        return self._pass_through(group, calls, mode, IN_THREAD)
 
     def _before_device_barrier(self, group: LoggedGroup, device_ids: list[int]) -> None:
         """Wait for what NCCL's barrier would: the group's collectives and the current stream."""
@@ -315,7 +338,12 @@ class Issuer:
     # ---- logged ---------------------------------------------------------------------------------
 
     def _log_and_launch(
-        self, group: LoggedGroup, calls: list[CollectiveCall], names: list[str], mode: Mode
+        self,
+        group: LoggedGroup,
+        calls: list[CollectiveCall],
+        names: list[str],
+        mode: Mode,
+        task_site: SubmitSite | None = None,
     ) -> Any:
         log, batch = self._log, object() if mode is Mode.BATCH else None
         pairs = zip(calls, names, strict=True)
@@ -325,6 +353,8 @@ class Issuer:
         with log.lock:
             for entry in entries:
                 log.append(entry)
+                if task_site is not None:
+                    log.task_entries[entry] = task_site
                 if self.agreement is not None and not mismatch:
                     mismatch = self.agreement.mismatch(entry)
             dispatcher = self.dispatcher
@@ -345,7 +375,8 @@ class Issuer:
         lends = for_reducer and call.is_shared and call.outputs[0].device == call.device
         work = PendingWork(
             call.inputs if call.name == "send" else call.outputs,
-            self._groups.waits,
+            # Only the training thread's waits tell which rank is a straggler.
+            self._groups.waits if tasks.current() is None else WaitTimer(),
             self.is_recovering,
             device=next((one.device for one in call.outputs if one.is_cuda), None),
             early_future=is_bucket or not on_device or call.name in MESSAGES,

@@ -48,11 +48,13 @@ from keepstep.transparent.collectives.groups import (
     replace_backends,
 )
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
-from keepstep.transparent.collectives.operations.log import FULL, CollectiveLog
+from keepstep.transparent.collectives.operations.log import FULL, LATE_TASK, CollectiveLog
 from keepstep.transparent.collectives.operations.results import ResultRenaming, WarmupResultCache
 from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.prestart import PrestartRequest
 from keepstep.transparent.collectives.store import ScriptStore
+from keepstep.transparent.collectives.task_waits import TaskWaiter
+from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
@@ -127,6 +129,7 @@ class Collectives:
         self._log.find_shards = find_shards
         self.saves = AsyncSaves(session, log, self._table, self._issuer)
         self._alignment = AlignmentCheck(self._log, self._table)
+        self._task_waiter = TaskWaiter(log, self._issuer, self._alignment, self._gives_up)
         self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
         self._prestart = PrestartRequest(session)
         self._link: GenerationGroups | None = None
@@ -187,6 +190,7 @@ class Collectives:
         install()
         if not self._session.groups.observing:
             self.saves.install()
+            tasks.install()
         atexit.register(self._before_exit, os.getpid())
 
     def _guard_new_group(self) -> AbstractContextManager[None]:
@@ -439,21 +443,38 @@ class Collectives:
 
     # ---- commit points --------------------------------------------------------------------------
 
+    def await_tasks(self) -> None:
+        """End the segment for the script's thread pool tasks, after a bounded wait. Call before `wait_idle`."""
+        if self._session.groups.warming_up:
+            self._task_waiter.wait_in_warm_up()
+            tasks.end_segment()
+            tasks.begin_segment()
+            return
+        # The step's own collectives come first, so that the tasks are not charged for a straggler or the GPU.
+        if self._log.retains and self._task_waiter.has_work and self._await_own_collectives():
+            self._task_waiter.wait()
+        tasks.end_segment()
+        self._task_waiter.note_late_tasks()
+
+    def _await_own_collectives(self) -> bool:
+        self._alignment.at_commit_point = True
+        try:
+            with self._log.lock:
+                while not self._log.is_idle:
+                    if self._gives_up():
+                        return False
+                    self._log.lock.wait(POLL_S)
+            return self.wait_for_direct()
+        finally:
+            self._alignment.at_commit_point = False
+
     def wait_idle(self) -> bool:
         """Wait until all collectives are complete, across recoveries. False if `misaligned` or released."""
         log, issuer = self._log, self._issuer
-        self._alignment.at_commit_point = True
-        try:
-            with log.lock:
-                while log.pending:
-                    if self._gives_up():
-                        return False
-                    log.lock.wait(POLL_S)
-                shortfall = "" if issuer.agreement is None else issuer.agreement.shortfall(log)
-            if not self.wait_for_direct():
-                return False
-        finally:
-            self._alignment.at_commit_point = False
+        if not self._await_own_collectives():
+            return False
+        with log.lock:
+            shortfall = "" if issuer.agreement is None else issuer.agreement.shortfall(log)
         if shortfall:
             self.on_diverged(shortfall)
         if log.retains and has_current_context():
@@ -537,6 +558,7 @@ class Collectives:
         self._prestart.segment_ended(self._log)
         with self._log.lock:
             self._log.clear()
+            self._task_waiter.note_late_tasks()
             self._results.clear()
             self._issuer.router.clear()
             destroyed = self._table.commit()
@@ -553,7 +575,9 @@ class Collectives:
 
     def problems(self) -> tuple[Problem, ...]:
         """Return why the current segment could not be replayed."""
-        own = () if self._log.in_setup else self._log.problems.copy().values()  # setup is never replayed
+        # The setup is never replayed, but its snapshot would lack a task that is still running.
+        found = self._log.problems.copy()
+        own = [problem for key, problem in found.items() if key == LATE_TASK or not self._log.in_setup]
         return (*self._issuer.lasting_problems.values(), *self.saves.problems(), *own)
 
     # ---- in the background ----------------------------------------------------------------------

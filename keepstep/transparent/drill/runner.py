@@ -144,6 +144,7 @@ class DrillRunner:
                     return self._warm_up.continue_towards(point, self._case.first)
                 return self._restore(point)
             self._step += 1
+            self._script.collectives.await_tasks()
             captured = self._script.capture(point, self._step)
             if self._step == self._case.last.state.step:
                 with self._guarded(as_replacement=False):

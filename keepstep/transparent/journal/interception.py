@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
+from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -60,7 +61,7 @@ class _OpenFile(NamedTuple):
 
 
 class Interceptor:
-    """The patches of this process. They journal the calls of the main thread.
+    """The patches of this process. They journal the calls of the main thread, and of its segment's thread pool tasks.
 
     Attributes:
         writer: Returns the journal of the running segment. None outside segments, where all calls pass.
@@ -76,6 +77,8 @@ class Interceptor:
         self.forgive: Callable[[str], bool] = lambda path: False
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
+        # Guards the journal, the replay and `_appending`. It is not held during a call that may take long.
+        self._lock = threading.RLock()
         self._appending: list[_OpenFile] = []
         self._diverted: list[_OpenFile] = []  # opened by a replay under another name
         self._reads: Patches | None = None
@@ -99,9 +102,15 @@ class Interceptor:
 
     def _stop(self) -> None:
         self.writer = self.replay = self.on_other_thread = None
+        self._lock = threading.RLock()  # its holder may not exist in this child
 
     def _is_journaled(self) -> bool:
-        return self.writer is not None and not self.suspended.depth and threading.get_ident() == self._thread
+        return self.writer is not None and not self.suspended.depth and self._is_repeated_thread()
+
+    def _is_repeated_thread(self) -> bool:
+        """Whether a replacement would repeat what the calling thread does."""
+        task = tasks.current()
+        return threading.get_ident() == self._thread if task is None else task.is_in_segment
 
     def _replay_in_force(self) -> FileReplay | None:
         """Other threads have no journal, but must find the files where the main thread does."""
@@ -136,28 +145,30 @@ class Interceptor:
 
     def end_segment(self) -> None:
         """Stop journaling, and leave nothing in the script's objects that a snapshot would find."""
-        if self._appending:
-            self._appending = [opened for opened in self._appending if self._release(opened)]
-        self.writer = None
+        for opened in self._appending:
+            self._release(opened)
+        with self._lock:
+            self.writer = None
 
     def watch(self, file: Any, path: str) -> None:
         """Journal the writes to a file that is open for appending, for as long as it is."""
-        self._appending = [one for one in self._appending if _raw(one.file()) is not None]
-        self._appending.append(opened := _OpenFile(weakref.ref(file), path))
-        if self.writer is not None:
-            self._count_writes(opened)
+        opened = _OpenFile(weakref.ref(file), path)
+        with self._lock:
+            still_open = [other for other in self._appending if _raw(other.file()) is not None]
+            self._appending = [*still_open, opened]
+            if self.writer is not None:
+                self._count_writes(opened)
 
     def _count_writes(self, opened: _OpenFile) -> None:
         if (raw := _raw(opened.file())) is not None:
             raw.write = functools.partial(self._append, weakref.ref(raw), opened.path)
 
-    def _release(self, opened: _OpenFile) -> bool:
+    def _release(self, opened: _OpenFile) -> None:
         if (raw := _raw(file := opened.file())) is None:
-            return False
+            return
         with contextlib.suppress(OSError, ValueError):  # the script's next write reports it
             file.flush()  # type: ignore[union-attr]
         vars(raw).pop("write", None)
-        return True
 
     # ---- changes --------------------------------------------------------------------------------
 
@@ -196,11 +207,7 @@ class Interceptor:
 
     def _note_thread(self, given: Any, dir_fd: int | None) -> None:
         report = self.on_other_thread
-        if (
-            report is not None
-            and threading.get_ident() != self._thread
-            and (path := self._locate(given, dir_fd))
-        ):
+        if report is not None and not self._is_repeated_thread() and (path := self._locate(given, dir_fd)):
             report(path)
 
     def _link(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
@@ -215,7 +222,12 @@ class Interceptor:
         original = functools.partial(io.FileIO.write, raw(), data)  # type: ignore[arg-type]
         if not self._is_journaled():
             return original()
-        return self._change(Effect.APPEND, path, "", original, memoryview(data).nbytes)
+        # Tasks may append to one file in another order in a replacement, so their writes are matched by task.
+        task = tasks.current()
+        origin = "" if task is None else task.name
+        # The file's size tells whether an append took place, so no other may come between its entry and its write.
+        with self._lock:
+            return self._change(Effect.APPEND, path, origin, original, memoryview(data).nbytes)
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
         if not self._is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
@@ -229,8 +241,9 @@ class Interceptor:
     ) -> Any:
         """Make a change once. Returns `repeated` if the lost rank has made it."""
         with self.suspended:
-            if self.replay is not None and self.replay.repeat(effect, path, target):
-                return repeated
+            with self._lock:
+                if (replay := self.replay) is not None and replay.repeat(effect, path, target):
+                    return repeated
             if (effect in NEED_PATH or effect in CREATIONS) and (effect in CREATIONS) == bool(
                 paths.status(path)
             ):
@@ -238,17 +251,29 @@ class Interceptor:
             return self._journal(effect, path, target, original)
 
     def _journal(self, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
-        assert self.writer is not None
-        writer = self.writer()
-        if not writer.announce(effect, path, target) or effect in APPENDS:
+        if (position := self.announce(effect, path, target)) is None or effect in APPENDS:
             return original()
         try:
             result = original()
         except OSError as error:
-            writer.conclude(error.errno or errno.EIO)
+            self._conclude(position, error.errno or errno.EIO)
             raise
-        writer.conclude(0)
+        self._conclude(position, 0)
         return result
+
+    def announce(self, effect: Effect, path: str, target: str = "") -> int | None:
+        """Store an operation that is about to happen. Returns its position, or None if it has no journal."""
+        if effect is not Effect.LOG and (task := tasks.current()) is not None:
+            task.site.writes_files = True
+        with self._lock, self.suspended:
+            if self.writer is None or not self._is_repeated_thread():  # a task's segment may end at any time
+                return None
+            return self.writer().announce(effect, path, target)
+
+    def _conclude(self, position: int, error: int) -> None:
+        with self._lock:
+            if self.writer is not None and self._is_repeated_thread():
+                self.writer().conclude(position, error)
 
     def _system(self, original: Any, /, command: Any) -> Any:
         self._note_program(command)
@@ -259,11 +284,10 @@ class Interceptor:
         return original(process, command, *args, **kwargs)
 
     def _note_program(self, command: Any) -> None:
-        if self._is_journaled() and self.writer is not None:
+        if self._is_journaled():
             text = " ".join(map(str, command)) if isinstance(command, list | tuple) else str(command)
             if _RISKY_COMMAND.search(text):
-                with self.suspended:
-                    self.writer().announce(Effect.PROGRAM, text[:_MAX_COMMAND_CHARS])
+                self.announce(Effect.PROGRAM, text[:_MAX_COMMAND_CHARS])
 
     # ---- opening --------------------------------------------------------------------------------
 
@@ -329,7 +353,9 @@ class Interceptor:
             if not flags & WRITE_FLAGS:
                 shows_past = replay is not None and replay.shows_past
                 return original(replay.for_reading(path) if replay and shows_past else None, flags)
-            if replay is not None and (repeated := replay.for_writing(path, flags)) is not None:
+            with self._lock:
+                repeated = None if replay is None else replay.for_writing(path, flags)
+            if repeated is not None:
                 return original(None if repeated[0] == path else repeated[0], repeated[1])
             exists = paths.status(path) is not None
             fails = flags & os.O_EXCL if exists else not flags & os.O_CREAT

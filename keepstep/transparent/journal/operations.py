@@ -79,7 +79,7 @@ class FileOperation:
     """A change of the file at the canonical `path`.
 
     Attributes:
-        target: The new name in a rename, and the script's line for a log record.
+        target: The new name in a rename, the script's line for a log record, and the task that appends, if any.
         before: The files that it affects and their directories, by path. None for one that did not exist.
         error: Its error number, or 0. None until it has returned, and always for an append.
         truncated: Whether `before` lacks part of a tree.
@@ -124,20 +124,21 @@ class JournalWriter:
             self._close()
         self._store(self._pages, True)
 
-    def announce(self, effect: Effect, path: str, target: str = "") -> bool:
-        """Store an operation that is about to happen. Returns False if the journal is full."""
+    def announce(self, effect: Effect, path: str, target: str = "") -> int | None:
+        """Store an operation that is about to happen. Returns its position, or None if the journal is full."""
         if self.full:
-            return False
+            return None
         operation = FileOperation(effect, path, target)
         if effect is not Effect.PROGRAM:
             self._inspect(operation)
+        position = self._count
         self._add(operation)
         self._store(self._pages, True)
-        return not self.full
+        return None if self.full else position
 
-    def conclude(self, error: int) -> None:
-        """Store the result of the operation that was announced last. A replacement can do without it."""
-        self._append(_line(error))
+    def conclude(self, position: int, error: int) -> None:
+        """Store the result of an announced operation. A replacement can do without it."""
+        self._append(_line({"position": position, "error": error}))
         self._store(self._pages, False)
 
     def _inspect(self, operation: FileOperation) -> None:
@@ -208,10 +209,10 @@ class SegmentJournal:
         journal = cls()
         for entry in map(json.loads, b"".join(pages).splitlines()):
             journal.stalled = entry == {"inherited": True}
-            if isinstance(entry, dict):
+            if isinstance(entry, dict) and "position" in entry:
+                journal.operations[entry["position"]].error = entry["error"]
+            elif isinstance(entry, dict):
                 journal.host, journal.full = entry.get("host", journal.host), journal.full or "full" in entry
-            elif isinstance(entry, int):
-                journal.operations[-1].error = entry
             else:
                 effect, path, target, before, error, truncated = entry
                 states = {name: state and FileState(*state) for name, state in before.items()}

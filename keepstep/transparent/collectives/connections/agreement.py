@@ -12,7 +12,7 @@ from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan,
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.operations.calls import MESSAGES
-from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
+from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog, LoggedCollective
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -94,9 +94,11 @@ def agree(
     session, store, ranks = link.session, link.store, link.generation.ranks
     with log.lock:
         own = dict(log.channels) if keeps else {}
+        # A rank that has rolled has dropped its log, but not a task that is still running.
+        has_problem = bool(log.problems) if keeps else LATE_TASK in log.problems
         report = {
             "channels": {name: [one.completed, one.retained_from, one.issued] for name, one in own.items()},
-            "problem": str(next(iter(log.problems.values()))) if keeps and log.problems else "",
+            "problem": str(next(iter(log.problems.values()))) if has_problem else "",
             "replayable": log.is_replayable or not keeps,
             "replacement": is_replacement,
             "batched": sorted(batched),

@@ -48,12 +48,14 @@ class AlignmentCheck:
     Attributes:
         at_commit_point: The training thread waits for its collectives, or at the commit barrier.
         is_exiting: That barrier is the one at exit.
+        is_task_ahead: A peer has reached the commit point without a collective that a thread pool task waits in.
+            That is no misalignment: the peer's task may issue it in a later segment.
     """
 
     def __init__(self, log: CollectiveLog, table: GroupTable) -> None:
         self._log = log
         self._table = table
-        self.at_commit_point = self.is_exiting = False
+        self.at_commit_point = self.is_exiting = self.is_task_ahead = False
         self._position: _Position | None = None
         self._since_s = self._due_s = 0.0
         self._is_published = False
@@ -72,14 +74,17 @@ class AlignmentCheck:
             if now_s < self._due_s or not (position.at_commit_point or oldest):
                 return False
             issued = self._log.unlogged + Counter({one.name: one.issued for one in known})
+            of_tasks = {channel.name for channel in known if channel.next_pending() in self._log.task_entries}
             # A future's callback may issue more entries.
             is_final = not any(entry.work and entry.work.has_future for one in known for entry in one.entries)
         self._due_s = now_s + scale * min(MAX_INTERVAL_S, (now_s - self._since_s) / 4)
         if position.at_commit_point and is_final and not self._is_published:
-            self._publish(link, position.barriers, issued)
+            self._publish(link, position.barriers, issued, of_tasks)
             self._is_published = True
-        is_ahead = any(self._is_ahead(link, position.barriers, name, issued[name]) for name in oldest)
-        if is_ahead or self._others_exit(position):
+        ahead = {name for name in oldest if self._is_ahead(link, position.barriers, name, issued[name])}
+        if ahead & of_tasks:
+            self.is_task_ahead = True
+        if ahead - of_tasks or self._others_exit(position):
             declare_misaligned(link)
             return True
         return was_found_misaligned(link)
@@ -91,13 +96,20 @@ class AlignmentCheck:
             return False
         return link.barriers == position.barriers and not self.is_exiting
 
-    def _publish(self, link: GenerationGroups, barriers: int, issued: Mapping[str, int]) -> None:
-        """Keys are reused, so that a job with many long waits does not fill the store."""
+    def _publish(
+        self, link: GenerationGroups, barriers: int, issued: Mapping[str, int], of_tasks: set[str]
+    ) -> None:
+        """Keys are reused, so that a job with many long waits does not fill the store.
+
+        The channels `of_tasks` are left out, because a task goes on once its collective is complete.
+        """
         messages = {name: count for name, count in issued.items() if channels.is_message_channel(name)}
         link.store.set(f"waiting/{link.rank}", json.dumps([barriers, messages]))
         for key, spec in self._table.specs.items():
             for transport in channels.TRANSPORTS[: 1 + spec.uses_nccl]:
                 name = f"{key}/{transport}"
+                if name in of_tasks:
+                    continue
                 own, seen = (
                     [barriers, -issued.get(name, 0)],
                     b"",

@@ -25,6 +25,7 @@ from keepstep.transparent.collectives.operations.buckets import BucketResult
 from keepstep.transparent.collectives.operations.calls import CollectiveCall
 from keepstep.transparent.collectives.operations.scratch import BufferPool, Scratch
 from keepstep.transparent.collectives.operations.work import PendingWork
+from keepstep.transparent.executor_tasks import SubmitSite
 from keepstep.transparent.problems import Problem
 
 SHARD_LIMIT_VARIABLE, LIMIT_VARIABLE = "KEEPSTEP_SHARD_LOG_BYTES", "KEEPSTEP_LOG_BYTES"
@@ -34,7 +35,9 @@ DEFAULT_MEMORY_SHARE = 0.25
 # lost no rank from a restart.
 EXTRA_RETAINED = 3
 ENTRY_OVERHEAD_BYTES = 2048
-FULL = "full"  # the key of that problem
+# Keys of problems.
+FULL = "full"
+LATE_TASK = "late task"
 
 # Works to finish, each with its error and with the tensors that replace its outputs.
 Finished = list[tuple[PendingWork, Exception | None, list[torch.Tensor] | None]]
@@ -103,6 +106,7 @@ class CollectiveLog:
         in_setup: This is the job's first segment.
         limit_bytes: How much memory the channels that cannot be trimmed may take.
         pending: The number of entries whose works have not been finished.
+        task_entries: The incomplete entries of thread pool tasks. Only those may outlast their segment.
         retains: False once no replay can happen.
         is_replayable: False if this rank must restart after a failure, as after a direct collective.
         unlogged: By channel, the number of collectives of this segment that have bypassed the log.
@@ -116,6 +120,7 @@ class CollectiveLog:
         self.in_setup = True
         self.problems: dict[str, Problem] = {}
         self.pending = 0
+        self.task_entries: dict[LoggedCollective, SubmitSite] = {}
         self.retains = self.is_replayable = True
         self.unlogged: Counter[str] = Counter()
         self._clock = 0
@@ -135,6 +140,15 @@ class CollectiveLog:
         """Return the number of a channel's entries."""
         return self.channels[name].issued if name in self.channels else 0
 
+    def holds(self, entry: LoggedCollective) -> bool:
+        """Return whether an entry belongs to the current segment."""
+        return self.channels.get(entry.channel.name) is entry.channel
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all works have been finished, apart from those of thread pool tasks."""
+        return self.pending <= len(self.task_entries)
+
     def _is_trimmable(self, name: str) -> bool:
         key = name.rpartition("/")[0]  # scripts may use a new tag in every step
         if key not in self._trimmable:
@@ -146,7 +160,8 @@ class CollectiveLog:
 
     def append(self, entry: LoggedCollective) -> None:
         """Add an entry that the script has just issued."""
-        channel = entry.channel
+        # A commit point may have cleared the log since a task made this entry.
+        channel = entry.channel = self.channel(entry.channel.name)
         self._clock += 1
         entry.index, entry.issued_at = channel.issued, self._clock
         channel.entries.append(entry)
@@ -158,6 +173,7 @@ class CollectiveLog:
         if entry.channel.entries[-1] is not entry:
             return False
         entry.channel.entries.pop()
+        self.task_entries.pop(entry, None)
         self.pending -= 1
         return True
 
@@ -166,6 +182,7 @@ class CollectiveLog:
         channel = entry.channel
         self._clock += 1
         entry.completed_at, entry.work = self._clock, None
+        self.task_entries.pop(entry, None)
         entry.call.release()
         channel.completed += 1
         if entry.in_bucket is not None:
@@ -205,9 +222,7 @@ class CollectiveLog:
             with self.lock:
                 if saved is not None:
                     entry.result, entry.in_bucket, entry.is_reusable = Scratch(saved, []), None, False
-                elif (
-                    self.channels.get(entry.channel.name) is entry.channel
-                ):  # else the step has been committed
+                elif self.holds(entry):  # else the step has been committed
                     self.is_replayable = False
 
     def finish(self, finished: Finished) -> None:
@@ -218,14 +233,14 @@ class CollectiveLog:
             finally:
                 with self.lock:
                     self.pending -= 1
-                    if not self.pending:
+                    if self.is_idle:
                         self.lock.notify_all()
 
     def fail_pending(self, error: Exception, group: str | None = None) -> None:
         """Make the pending works of one group or all raise `error`. Call without the lock."""
         finished: Finished = []
         with self.lock:
-            for channel in self.channels.values():
+            for channel in [*self.channels.values(), *(entry.channel for entry in self.task_entries)]:
                 while (entry := channel.next_pending()) is not None and entry.work is not None:
                     if group not in (None, entry.group):
                         break
@@ -250,8 +265,10 @@ class CollectiveLog:
         return iter(sorted(every, key=lambda entry: entry.issued_at))
 
     def clear(self) -> None:
-        """Start a new segment. All entries must be complete."""
+        """Start a new segment. The log must be idle."""
         for channel in self.channels.values():
+            if channel.next_pending() is not None:
+                continue  # a task's entry completes on its old channel, which no replay knows
             for entry in channel.entries:
                 if entry.is_reusable:
                     self.pool.give(entry.result or entry.inputs)

@@ -1,0 +1,99 @@
+"""A commit point's wait for the thread pool tasks of its segment, and for their collectives.
+
+A task that computes or sleeps is awaited within its site's allowance. A task's pending collective is awaited like
+the commit barrier, because its peer may have failed. That wait ends if a peer reaches the commit point without
+having issued the collective. If it overdraws the allowance, the site's collectives bypass the log until that is repaid.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from keepstep.transparent.collectives.connections.alignment import AlignmentCheck
+from keepstep.transparent.collectives.issuer import POLL_S, Issuer
+from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog
+from keepstep.transparent.executor_tasks import FREE_WAIT_S, SubmitSite, tasks
+from keepstep.transparent.problems import Problem
+
+# Takes the place of the allowance in a recovery or a drill, which would fail over a task that is merely slow.
+REPEATED_TASK_S = 5.0
+_MIN_POLL_S = 0.0002
+
+
+class TaskWaiter:
+    """Use it on the training thread. `gives_up` tells when there can be no more commit barriers."""
+
+    def __init__(
+        self, log: CollectiveLog, issuer: Issuer, alignment: AlignmentCheck, gives_up: Callable[[], bool]
+    ) -> None:
+        self._log = log
+        self._issuer = issuer
+        self._alignment = alignment
+        self._gives_up = gives_up
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a task of this segment or one of their collectives is unfinished."""
+        return bool(tasks.busy_sites() or self._blocked_sites())
+
+    def _blocked_sites(self) -> set[SubmitSite]:
+        with self._log.lock:
+            return {site for entry, site in self._log.task_entries.items() if self._log.holds(entry)}
+
+    def wait(self) -> None:
+        """Wait on a live rank, across recoveries."""
+        began_s = unblocked_s = time.monotonic()
+        waited_s: dict[SubmitSite, float] = {}
+        communicated: set[SubmitSite] = set()
+        has_recovered = self._alignment.is_task_ahead = False
+        try:
+            while self._log.retains and not (self._gives_up() or self._alignment.is_task_ahead):
+                now_s = time.monotonic()
+                has_recovered |= self._issuer.is_recovering()
+                busy = tasks.busy_sites()
+                blocked = self._blocked_sites()
+                if blocked:
+                    unblocked_s = now_s
+                elif has_recovered:
+                    if not busy or now_s - unblocked_s > REPEATED_TASK_S:
+                        break
+                elif all(now_s - began_s >= site.wait_limit_s for site in busy):
+                    break
+                communicated |= blocked
+                # While a task computes, it may yet issue what the peers wait for.
+                self._alignment.at_commit_point = bool(blocked)
+                _pause(began_s)
+                waited_s.update(dict.fromkeys(busy | blocked, time.monotonic() - began_s))
+        finally:
+            self._alignment.at_commit_point = False
+        for site, spent_s in () if has_recovered else waited_s.items():
+            cost_s = max(0.0, spent_s - FREE_WAIT_S)
+            site.allowance_s -= cost_s if site in communicated else min(cost_s, max(0.0, site.allowance_s))
+
+    def wait_in_warm_up(self) -> None:
+        """Wait in a warm-up or a drill, where collectives never block."""
+        began_s = time.monotonic()
+        is_drill = self._issuer.tap is not None
+
+        def limit_s(site: SubmitSite) -> float:
+            return REPEATED_TASK_S if is_drill or site.communicates else site.wait_limit_s
+
+        while any(time.monotonic() - began_s < limit_s(site) for site in tasks.busy_sites()):
+            _pause(began_s)
+
+    def note_late_tasks(self) -> None:
+        """Call on both sides of a commit point. No replay could repeat a task that spans it."""
+        with self._log.lock:
+            late = [task.site for task in tasks.unfinished() if task.site.communicates]
+            late += self._log.task_entries.values()
+            if late:
+                self._log.problems[LATE_TASK] = Problem(
+                    f"the task that {late[0].name} submits to a thread pool",
+                    "it communicates, and outlasts optimizer.step()",
+                    "Wait for its result before the next step.",
+                )
+
+
+def _pause(began_s: float) -> None:
+    time.sleep(min(POLL_S, _MIN_POLL_S + (time.monotonic() - began_s) / 10))
