@@ -10,7 +10,7 @@ import pickle
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
@@ -35,22 +35,25 @@ SaveOutcome = tuple[Any, BaseException | None]
 _MIN_POLL_S, _JOIN_S = 0.0005, 5.0
 
 
-def pack(arguments: dict[str, Any]) -> PackedArguments:
-    """Pickle the arguments of `dcp.save`, except for their tensors.
+def pack(arguments: dict[str, Any], groups: Mapping[str, LoggedGroup]) -> PackedArguments:
+    """Pickle the arguments of `dcp.save`, except for their tensors and process groups.
 
     A snapshot cannot hold them as they are: the save changes its writer, and staging has copied device meshes.
     """
-    packer = _Packer(file := io.BytesIO())
+    packer = _Packer(file := io.BytesIO(), groups)
     packer.dump(arguments)
     return file.getvalue(), tuple(packer.tensors)
 
 
 class _Packer(pickle.Pickler):
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, groups: Mapping[str, LoggedGroup]) -> None:
         super().__init__(file)
+        self._groups = groups
         self.tensors: list[torch.Tensor] = []
 
-    def persistent_id(self, obj: Any) -> int | None:
+    def persistent_id(self, obj: Any) -> int | str | None:
+        if isinstance(obj, LoggedGroup) and obj.spec.key in self._groups:
+            return obj.spec.key
         if type(obj) is not torch.Tensor:
             return None
         self.tensors.append(obj.detach())
@@ -58,12 +61,13 @@ class _Packer(pickle.Pickler):
 
 
 class _Unpacker(pickle.Unpickler):
-    def __init__(self, packed: PackedArguments) -> None:
+    def __init__(self, packed: PackedArguments, groups: Mapping[str, LoggedGroup]) -> None:
         super().__init__(io.BytesIO(packed[0]))
         self._tensors = packed[1]
+        self._groups = groups
 
-    def persistent_load(self, pid: int) -> torch.Tensor:
-        return self._tensors[pid]
+    def persistent_load(self, pid: int | str) -> torch.Tensor | LoggedGroup:
+        return self._groups[pid] if isinstance(pid, str) else self._tensors[pid]
 
 
 class SaveFuture(Future[Any]):
@@ -212,7 +216,7 @@ class SaveQueue:
             arguments = self._arguments[number]
         elif not (arguments := self._arguments.pop(number, {})):
             link.session.log("repeating a dcp.async_save() that was interrupted")
-            arguments = _Unpacker(packed).load()
+            arguments = _Unpacker(packed, {self._group.spec.key: self._group}).load()
         save = sys.modules["torch.distributed.checkpoint.state_dict_saver"].save
         route = (threading.get_ident(), self._group.spec.key)
         self._issuer.redirected[route] = functools.partial(self._collective, link)

@@ -10,6 +10,8 @@ import contextlib
 import functools
 import os
 import threading
+import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import ModuleType
@@ -31,6 +33,8 @@ from keepstep.worker.session.session import Session
 
 _PACKAGE = "torch.distributed.checkpoint"
 _NAME = "dcp.async_save()"
+_CALLBACKS_S = 0.25
+_CALLBACKS_POLL_S = 0.001
 _STORE_KEYS = 64  # per group. They are reused, which at worst keeps a save for longer.
 
 UNREPEATABLE = Problem(
@@ -81,6 +85,7 @@ class AsyncSaves:
         self._unrepeatable: dict[Future[Any], Problem] = {}
         self._finished: dict[str, int] = {}  # by group: the number of saves that had before the last capture
         self._releasable: tuple[GenerationGroups | None, dict[str, int]] = (None, {})
+        self._awaited: weakref.WeakSet[SaveFuture] = weakref.WeakSet()
         self._pid = os.getpid()
 
     def install(self) -> None:
@@ -119,6 +124,9 @@ class AsyncSaves:
             own = original(executor, staged, **options)
             self._unrepeatable[own] = UNREPEATABLE
             return own
+        # With cached plans, the ranks only exchange what has changed. A repeated save would find the caches unequal.
+        if getattr(options.get("planner"), "_enable_plan_caching", False):
+            options["planner"]._enable_plan_caching = False
         future = SaveFuture()
         if self._session.groups.warming_up:  # there are no peers, and a thread would outlive the sandbox
             future.settle((None, None))
@@ -126,7 +134,7 @@ class AsyncSaves:
         options.pop("process_group", None)
         arguments, packed = {"state_dict": staged, **options}, None
         try:
-            packed = pack(arguments)
+            packed = pack(arguments, {group.spec.key: group})
         except Exception as error:
             reason = f"its arguments cannot be pickled ({error}), so a replacement could not repeat it"
             self._unrepeatable[future] = Problem(_NAME, reason, "Use a writer and a planner that can be.")
@@ -176,9 +184,20 @@ class AsyncSaves:
         (agreed_in, counts), self._releasable = self._releasable, (None, {})
         for key, count in counts.items() if agreed_in is link else ():
             self._queues[key].release(count)
+        self._await_callbacks()
         self._finished = {key: queue.finished for key, queue in self._queues.items() if queue.saves}
         for future in [future for future in list(self._unrepeatable) if future.done()]:
             del self._unrepeatable[future]
+
+    def _await_callbacks(self) -> None:
+        """Wait once for the callbacks of a save that has just ended. No snapshot can be taken while they run."""
+        deadline_s = time.monotonic() + _CALLBACKS_S
+        for queue in self._queues.values():
+            for future, _ in queue.saves:
+                if future.done() and future not in self._awaited:
+                    self._awaited.add(future)
+                    while not future.is_settled and time.monotonic() < deadline_s:
+                        time.sleep(_CALLBACKS_POLL_S)
 
     def before_barrier(self, link: GenerationGroups) -> None:
         """Tell the other ranks which saves this rank's snapshot may hold as unfinished. Store errors propagate."""
