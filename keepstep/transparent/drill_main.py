@@ -10,11 +10,14 @@ import functools
 import os
 import sys
 import threading
+import traceback
 from pathlib import Path
 
 from keepstep.transparent import bootstrap, launch, sandbox
-from keepstep.transparent.drill.outcome import DrillReport, Reporter, of_error
+from keepstep.transparent.drill.outcome import DrillReport, Reporter, log, of_error
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.sandbox.network import guard
+from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 
@@ -45,6 +48,11 @@ def _accept_device(reporter: Reporter, rank: int, slot: int, wanted: int) -> boo
     return True
 
 
+def _stop_before_contact(reporter: Reporter, contact: guard.ServiceContact) -> None:
+    log(f"stopped before contacting {contact.peer}:\n{''.join(traceback.format_stack())}")
+    reporter.finish(DrillReport("uses_service", f"it uses the service at {contact.peer}"))
+
+
 def main() -> None:
     """Run the drill that `sys.argv` describes."""
     descriptor, rank, address, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4:]
@@ -56,6 +64,8 @@ def main() -> None:
     launch.begin(command)
     catalog.declare()
     sandbox.enter()
+    guard.install(functools.partial(_stop_before_contact, reporter), is_drill=True)
+    PrivatePorts(only_if_taken=False)
     catalog.watch()
     threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()
     rank_environment.guard_rank_variables(

@@ -1,7 +1,9 @@
 """Start a worker of a transparent job that has no rank yet. Must not import torch.
 
 A spare runs the script in the sandbox until the script needs its rank: to read a rank variable, to initialize CUDA
-or to call `init_process_group`. A snapshot holds device indices, so a replacement must have the lost rank's
+or to call `init_process_group`. It also waits before it contacts a service or binds a fixed port.
+
+A snapshot holds device indices, so a replacement must have the lost rank's
 LOCAL_RANK. Its devices are reordered to match, which is only possible before CUDA is initialized.
 """
 
@@ -9,8 +11,10 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
+import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
@@ -20,13 +24,17 @@ from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
 from keepstep.transparent.preparation import IdlePreparation
+from keepstep.transparent.sandbox.network import guard
+from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.wire import background
 from keepstep.worker.process import local_rank
 from keepstep.worker.session import rank_environment, spare_start
 
-# A file in the node's segment directory: this job's script fixes the device order before it needs its rank.
+# A file in the node's segment directory: this job's script cannot be run up to where it needs its rank.
 _WAIT_AT_START = "spares-wait-at-start"
 _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps torch.cuda.is_available() from initializing the driver
+_MAX_BUSY_S = 60
+_BUSY_CPU_SHARE = 0.01
 
 
 class _Spare:
@@ -38,6 +46,7 @@ class _Spare:
         self._marker = Path(os.environ["KEEPSTEP_PAGE"]).with_name(_WAIT_AT_START)
         self._background = background.mark(self._marker.parent, background.SPARE, os.getpid())
         self._ran_ahead = False
+        self._is_waiting = threading.Event()
         self._set_nvml_check = False
         self._preparation = IdlePreparation()
 
@@ -50,15 +59,21 @@ class _Spare:
             rank_environment.await_final()
             return
         self._ran_ahead = True
+        guard.install(self._before_contact, is_drill=False)
         if local_rank.cuda_devices() and _NVML_CHECK not in os.environ:
             os.environ[_NVML_CHECK], self._set_nvml_check = "1", True
 
     def _wait(self) -> int:
+        self._is_waiting.set()
         self._background.unmark()
-        if self._ran_ahead and not rank_environment.local_rank_is_virtual():
-            self._exit_if_device_order_is_fixed()
+        needs_reordering = self._ran_ahead and not rank_environment.local_rank_is_virtual()
+        if needs_reordering and local_rank.device_order_is_fixed():
+            self._give_up_running_ahead("initialized a GPU driver")
         self._preparation.begin()
         rank = self._waiter.wait(self._preparation.poll)
+        guard.lift()
+        if self._waiter.migrating:
+            sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
         self._drills.stop()
         if self._set_nvml_check:
             os.environ.pop(_NVML_CHECK, None)
@@ -69,12 +84,25 @@ class _Spare:
         if isinstance(message, StartDrill):
             self._drills.start(message)
 
-    def _exit_if_device_order_is_fixed(self) -> None:
-        if not local_rank.device_order_is_fixed():
-            return
+    def _before_contact(self, contact: guard.ServiceContact) -> None:
+        if not contact.can_wait:
+            self._give_up_running_ahead(f"was about to use {contact.peer}")
+        print(f"keepstep: waiting for a rank before using {contact.peer}", file=sys.stderr, flush=True)
+        if threading.current_thread() is not threading.main_thread():
+            self._let_main_thread_run()
+        rank_environment.await_final()
+
+    def _let_main_thread_run(self) -> None:
+        """Do not report a spare as idle during its imports. But the main thread may be waiting for this one."""
+        for _ in range(_MAX_BUSY_S):
+            used_s = time.process_time()
+            if self._is_waiting.wait(1.0) or time.process_time() - used_s < _BUSY_CPU_SHARE:
+                return
+
+    def _give_up_running_ahead(self, action: str) -> NoReturn:
         self._marker.touch()
         print(
-            "keepstep: the script initialized a GPU driver before it needed its rank: this spare exits, and "
+            f"keepstep: the script {action} before it needed its rank: this spare exits, and "
             "later ones wait before the script's first line",
             file=sys.stderr,
             flush=True,

@@ -7,6 +7,7 @@ state that a snapshot could see, and does nothing unless TEST_PROBE_SOCKET is se
 
 from __future__ import annotations
 
+import _socket
 import atexit
 import contextlib
 import functools
@@ -45,7 +46,8 @@ def announce(place, weights=""):
         "warming_up": sandbox is not None and sandbox.active(),
     }
     with (
-        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as harness,
+        # The harness is no service of the script, so it takes the class that the sandbox does not patch.
+        contextlib.closing(_socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)) as harness,
         contextlib.suppress(ConnectionError),
     ):
         harness.settimeout(ANSWER_TIMEOUT_S)

@@ -65,6 +65,7 @@ NOT_DRILLED_HERE = {
     "plots.py": "drilled in test_plots.py",
     "rank_changes.py": "drilled in test_rank_changes.py",
     "representations.py": "drilled in test_verification.py",
+    "services.py": "drilled in test_services.py",
     "shared_setup.py": "drilled in test_setup_results.py",
     "stuck.py": "hangs on purpose",
     "tiny_lm.py": "a module",

@@ -170,7 +170,10 @@ class LimitsNoticed(ResentEvent):
 #: - "unrestorable": no replacement could restore it.
 #: - "crashed": the drill's process or script failed, which another attempt might not.
 #: - "skipped": there is no result, for lack of time or memory for example.
-DrillOutcome = Literal["passed", "unrepeatable", "failed", "unrestorable", "crashed", "skipped"]
+#: - "uses_service": it was stopped before it contacted a service, as any other drill of the rank would be.
+DrillOutcome = Literal[
+    "passed", "unrepeatable", "failed", "unrestorable", "crashed", "skipped", "uses_service"
+]
 
 
 @message("DrillFinished")

@@ -13,6 +13,7 @@ PASSED, STEPS_DIFFER, STATE_DIFFERS, CANNOT_RESTORE = (
     "state_differs",
     "cannot_restore",
 )
+USES_SERVICE = "uses_service"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +39,7 @@ class Verification:
         restored: The ranks that a drill has restored.
         drills: How many have been started.
         unrestorable: Rank -> why its latest drill could not restore it.
+        not_drilled: Rank -> the service that keeps it from being drilled, as a sentence.
         state_differs: What a drill found. It is final, because a later pass covers other steps.
         steps_differ: The same, if the restore was exact.
         drill_skipped: Why the latest drill had no result.
@@ -59,6 +61,7 @@ class Verification:
     drills: int = 0
     drills_passed: int = 0
     unrestorable: dict[int, str] = field(default_factory=dict)
+    not_drilled: dict[int, str] = field(default_factory=dict)
     state_differs: str = ""
     steps_differ: str = ""
     drill_skipped: str = ""
@@ -82,7 +85,9 @@ class Verification:
     def pending_ranks(self) -> list[int]:
         """Return the ranks whose first drill has had no result yet."""
         return [
-            rank for rank in self.first_ranks if rank not in self.restored and rank not in self.unrestorable
+            rank
+            for rank in self.first_ranks
+            if rank not in self.restored and rank not in self.unrestorable and rank not in self.not_drilled
         ]
 
     def why_unrestorable(self) -> str:
@@ -95,11 +100,13 @@ class Verification:
             return CANNOT_RESTORE
         if self.state_differs or self.steps_differ:
             return STATE_DIFFERS if self.state_differs else STEPS_DIFFER
+        if self.not_drilled:
+            return USES_SERVICE
         return PASSED if self.drills_passed and not self.pending_ranks() else None
 
     def drill(self) -> str:
-        """Return "passed", "failed" or "pending"."""
-        return {PASSED: "passed", None: "pending"}.get(self.drill_result(), "failed")
+        """Return "passed", "failed", "skipped" or "pending"."""
+        return {PASSED: "passed", USES_SERVICE: "skipped", None: "pending"}.get(self.drill_result(), "failed")
 
     def doubt(self, world_size: int, *, drills_on: bool) -> str:
         """Return why a recovery would be unverified, or an empty string."""
@@ -110,6 +117,8 @@ class Verification:
             return f"the census of rank {rank} failed: {self.census_failed[rank]}"
         if self.steps_differ:
             return self.steps_differ
+        if self.not_drilled:
+            return self.not_drilled[min(self.not_drilled)]
         if self.census(world_size) == "pending":
             return "no census has passed on every rank yet"
         if self.drill_result() == PASSED:
@@ -147,6 +156,9 @@ class Verification:
     def record_drill(self, rank: int, result: str, detail: str) -> None:
         """Apply the result of a drill."""
         self.crashes.pop(rank, None)
+        if result == USES_SERVICE:
+            self.not_drilled[rank] = detail
+            return
         if result == CANNOT_RESTORE:
             self.unrestorable[rank] = detail
             return

@@ -18,6 +18,7 @@ from keepstep.core.events.verification import DrillOutcome
 LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
 MAX_DETAIL = 1800  # characters; the controller keeps 2,000
 MAX_OUTCOME_BYTES = 1 << 15  # JSON needs up to 12 bytes for a character
+_ADDRESS_IN_USE = re.compile("address (already )?in use|failed to bind to address", re.I)
 _OUT_OF_MEMORY = re.compile(
     "out of memory|can(no|')t allocate memory|killed by signal: (killed|bus error)", re.I
 )
@@ -43,7 +44,8 @@ class DrillReport:
     def from_bytes(cls, data: bytes) -> DrillReport | None:
         """Parse the output of `to_bytes`. Returns None if it is incomplete."""
         try:
-            return cls(**json.loads(data))
+            # Two threads may have reported at once.
+            return cls(**json.JSONDecoder().raw_decode(data.decode())[0])
         except (ValueError, TypeError):
             return None
 
@@ -71,6 +73,9 @@ def of_error(error: BaseException | None, when: str) -> DrillReport:
     """Return the outcome of a drill whose script has raised `error`."""
     what = "an error" if error is None else f"{type(error).__name__} ({error})"
     detail = f"the script raised {what} {when} (see logs/{LOG_NAME} on the spare's node)"
+    # The live rank has an address that the drill could not make private. A replacement would find it free.
+    if any(_ADDRESS_IN_USE.search(str(cause)) for cause in causes(error)):
+        return DrillReport("uses_service", f"it listens on an address that a drill cannot share: {detail}")
     return DrillReport("skipped" if lacks_resources(error) else "crashed", detail)
 
 

@@ -1,8 +1,8 @@
-"""Contains the programs that the warm-up starts, where there is no overlay.
+"""Contains the programs that the warm-up starts: their files where there is no overlay, and their connections.
 
 A seccomp filter binds only the thread that installs it and that thread's children. So programs are started
 from a thread of their own, and the script's threads stay unrestricted. The filter hands file system calls to
-a second thread, which performs them in the view.
+a second thread, which performs them in the view. That thread also reports connections to the network guard.
 """
 
 from __future__ import annotations
@@ -22,10 +22,12 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import Any
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import kernel, syscalls
+from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
 
 _PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER, _NEW_LISTENER = 38, 1, 8
@@ -36,6 +38,15 @@ _CONTINUE = 1
 _NOTIFICATION = struct.Struct("QIIiIQ6Q")
 _MIN_KERNEL = (5, 9)  # for _ADD_DESCRIPTOR
 _SYS_OPENAT2 = 437
+
+
+@dataclass(frozen=True, slots=True)
+class _Intercepted:
+    """The system calls that a filter hands over."""
+
+    writes: bool
+    reads: bool
+    network: bool
 
 
 class Children:
@@ -50,40 +61,58 @@ class Children:
 
     def __init__(self, view: View, patches: Patches, warn: Callable[[str], None]) -> None:
         self._view, self._patches, self._warn = view, patches, warn
-        self._starters: dict[tuple[int, bool], _Starter | None] = {}
+        self._starters: dict[tuple[int, _Intercepted], _Starter | None] = {}
         self.exempt_threads: set[int] = set()
         patches.function(_posixsubprocess, "fork_exec", self._fork_exec)
-        for name in ("system", "posix_spawn", "posix_spawnp"):
-            patches.function(os, name, self._start)
-        if sys.version_info < (3, 11, 5):  # these hold the GIL during vfork, which would block the answers
+        patches.function(os, "system", self._system)
+        for name in ("posix_spawn", "posix_spawnp"):
+            patches.function(os, name, self._spawn)
+        # These versions hold the GIL during vfork, which would block the answers.
+        if sys.version_info < (3, 11, 5) and view.overlay is None:
             subprocess._USE_VFORK = False  # type: ignore[misc]
 
     def _fork_exec(
         self, original: Any, words: Any, programs: Any, close: Any, keep: Any, cwd: Any, *rest: Any
     ) -> Any:
-        if cwd is not None:
+        if cwd is not None and self._view.overlay is None:
             cwd = self._view.find(os.fsdecode(cwd)).location
-        return self._start(original, words, programs, close, keep, cwd, *rest)
+        return self._start(functools.partial(original, words, programs, close, keep, cwd, *rest), words)
 
-    def _start(self, original: Any, command: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if _thread.get_ident() in self.exempt_threads:
-            return original(command, *args, **kwargs)
-        program = command if isinstance(command, str | bytes | os.PathLike) else (command or [""])[0]
+    def _spawn(self, original: Any, path: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._start(functools.partial(original, path, words, *args, **kwargs), [path, *words[1:]])
+
+    def _system(self, original: Any, command: Any) -> Any:
+        return self._start(functools.partial(original, command), [command], is_system=True)
+
+    def _start(self, start: Callable[[], Any], command: Any, *, is_system: bool = False) -> Any:
+        if _thread.get_ident() in self.exempt_threads or not command:
+            return start()
+        words = [os.fsdecode(word) for word in command]
+        redirects = self._view.overlay is None
         # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
-        reads = not os.path.basename(os.fsdecode(program).partition(" ")[0]).startswith("python")
-        key = (os.getpid(), reads)
+        is_python = os.path.basename(words[0].partition(" ")[0]).startswith("python")
+        intercepted = _Intercepted(
+            writes=redirects,
+            reads=redirects and not is_python,
+            network=guard.watches_program(["sh", "-c", *words] if is_system else words),
+        )
+        if not intercepted.writes and not intercepted.network:
+            return start()
+        key = (os.getpid(), intercepted)
         if key not in self._starters:
             try:
-                self._starters[key] = _Starter(self._view, self._patches, reads=reads)
+                self._starters[key] = _Starter(self._view, self._patches, intercepted)
             except OSError as error:
                 if None not in self._starters.values():
-                    self._warn(f"programs that the warm-up starts can change the job's files: {error}")
+                    effect = (
+                        "change the job's files and contact services" if redirects else "contact services"
+                    )
+                    self._warn(f"programs that the warm-up starts can {effect}: {error}")
                 self._starters[key] = None
-        start = functools.partial(original, command, *args, **kwargs)
         if (starter := self._starters[key]) is None:
             return start()
         # os.system returns only when the command has ended, and others may be started meanwhile.
-        return starter.run(start, blocks=original.__name__ == "system")
+        return starter.run(start, blocks=is_system)
 
     def close(self) -> None:
         """End the threads. Programs that still run reach the real files from now on."""
@@ -94,7 +123,7 @@ class Children:
 class _Starter:
     """The thread with the filter, and the one that answers it. Raises OSError if the kernel refuses."""
 
-    def __init__(self, view: View, patches: Patches, *, reads: bool) -> None:
+    def __init__(self, view: View, patches: Patches, intercepted: _Intercepted) -> None:
         release = tuple(int(part) for part in os.uname().release.partition("-")[0].split(".")[:2])
         if syscalls.ARCHITECTURE is None or release < _MIN_KERNEL:
             raise OSError("it needs Linux 5.9 on x86-64 or AArch64")
@@ -102,7 +131,7 @@ class _Starter:
         self._tasks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         _thread.start_new_thread(self._work, ())
         try:
-            listener = self.run(functools.partial(_install_filter, reads=reads))
+            listener = self.run(functools.partial(_install_filter, intercepted))
         except OSError:
             self.close()
             raise
@@ -147,7 +176,10 @@ class _Starter:
 
         result, code = None, 0
         try:
-            if self._patches.active:
+            if number in (syscalls.CONNECT, syscalls.SEND_TO):
+                if guard.is_active() and (peer := syscalls.destination(pid, number, arguments)) is not None:
+                    guard.before_program_contact(peer)
+            elif self._patches.active:
                 result = syscalls.SystemCall(self._view, pid, number, arguments, add_descriptor).perform()
         except Exception as error:  # the caller waits for an answer in any case
             result, code = 0, getattr(error, "errno", None) or errno.EIO
@@ -155,19 +187,25 @@ class _Starter:
         fcntl.ioctl(listener, _SEND, bytearray(response))
 
 
-def _install_filter(*, reads: bool) -> int:
+def _install_filter(intercepted: _Intercepted) -> int:
     """Install the filter in the calling thread, and return the descriptor that receives its calls."""
     assert syscalls.ARCHITECTURE is not None
     identifier, seccomp, numbers = syscalls.ARCHITECTURE
     allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
     code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, identifier), allow, (_LOAD, 0, 0, 0)]
-    code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
-    for number, name in numbers.items():
-        if not reads and name in ("open", "openat"):
+    if intercepted.network:
+        code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CONNECT), notify]
+        address_length_offset = 16 + 8 * 5  # the length is 0 on a connected socket
+        code += [(_JUMP_IF_EQUAL, 0, 4, syscalls.SEND_TO), (_LOAD, 0, 0, address_length_offset)]
+        code += [(_JUMP_IF_EQUAL, 1, 0, 0), notify, allow]
+    if intercepted.writes:
+        code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
+    for number, name in numbers.items() if intercepted.writes else ():
+        if not intercepted.reads and name in ("open", "openat"):
             flags_offset = 16 + 8 * (1 if name == "open" else 2)
             code += [(_JUMP_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, flags_offset)]
             code += [(_JUMP_IF_SET, 0, 1, WRITE_FLAGS), notify, allow]
-        elif reads or name not in syscalls.READS:
+        elif intercepted.reads or name not in syscalls.READS:
             code += [(_JUMP_IF_EQUAL, 0, 1, number), notify]
     code.append(allow)
     instructions = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in code))

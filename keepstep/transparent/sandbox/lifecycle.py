@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -38,8 +39,10 @@ class _Sandbox:
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
-        self._children = Children(self.view, self._patches, _log) if obstacle else None
+        self._children = Children(self.view, self._patches, _log)
         self._patches.spread()
+        if self.view.overlay is not None:
+            self._patches.method(socket.socket, "connect", functools.partial(_connect, self.view.overlay))
         native.install(functools.partial(native.open_in, self.view), self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
@@ -54,12 +57,11 @@ class _Sandbox:
     def start_outside(
         self, command: Sequence[str], cwd: str, options: dict[str, Any]
     ) -> subprocess.Popen[bytes]:
-        if self.view.overlay is not None:
-            leave = functools.partial(self.view.overlay.leave_in_child, cwd)
-            return subprocess.Popen(command, preexec_fn=leave, **options)
-        assert self._children is not None
         self._children.exempt_threads.add(threading.get_ident())
         try:
+            if self.view.overlay is not None:
+                leave = functools.partial(self.view.overlay.leave_in_child, cwd)
+                return subprocess.Popen(command, preexec_fn=leave, **options)
             return subprocess.Popen(command, cwd=cwd, **options)
         finally:
             self._children.exempt_threads.discard(threading.get_ident())
@@ -81,8 +83,7 @@ class _Sandbox:
             view.overlay.leave(in_use=_has_children())
         self._patches.remove()
         sys.dont_write_bytecode = not self._wrote_bytecode
-        if self._children is not None:
-            self._children.close()
+        self._children.close()
         history = view.hiding.history
         if history.host != host_identity():  # the rank's directories may have been on its local disk
             for folder in history.directories:
@@ -100,6 +101,16 @@ _recorder: SetupRecorder | None = None
 
 def _log(message: str) -> None:
     print(f"keepstep: {message}", file=sys.stderr, flush=True)
+
+
+def _connect(mounts: overlay.Overlay, original: Any, sock: socket.socket, address: Any) -> None:
+    """Let a warm-up reach a service's Unix socket. Through an overlay, its file leads to no listener."""
+    try:
+        original(sock, address)
+    except ConnectionRefusedError:
+        if sock.family != socket.AF_UNIX or (path := os.fsdecode(address)).startswith("\0"):
+            raise
+        original(sock, mounts.real(os.path.realpath(path)))
 
 
 def _has_children() -> bool:

@@ -1,4 +1,4 @@
-"""Performs a child process's file system call in the view."""
+"""Performs a child process's file system call in the view, and decodes its network calls."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Iterator
 
 from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.network.peers import SocketAddress
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
@@ -31,12 +32,32 @@ _AARCH64 = {
 ARCHITECTURE = {"x86_64": (0xC000003E, 317, _X86_64), "aarch64": (0xC00000B7, 277, _AARCH64)}.get(
     os.uname().machine
 )
+CONNECT = 42 if os.uname().machine == "x86_64" else 203
+SEND_TO = 44 if os.uname().machine == "x86_64" else 206
 READS = ("stat", "lstat", "fstatat", "statx", "access", "faccessat", "faccessat2")
 
 _STAT_BYTES, _STATX_BYTES = 144 if os.uname().machine == "x86_64" else 128, 256
 _PLAIN = ("stat", "lstat", "creat")  # their names only look like those of the calls that take a directory
 _RENAME_NOREPLACE = 1
 _MAX_PATH_BYTES = 4096
+_SOCKADDR_BYTES = 28
+
+
+@contextlib.contextmanager
+def _memory(pid: int) -> Iterator[int]:
+    descriptor = posix.open(f"/proc/{pid}/mem", os.O_RDWR)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def destination(pid: int, number: int, arguments: list[int]) -> SocketAddress | None:
+    """Return the internet address that a call of `connect` or `sendto` names, if any. Raises OSError."""
+    pointer = arguments[1] if number == CONNECT else arguments[4]
+    with _memory(pid) as memory:
+        data = os.pread(memory, _SOCKADDR_BYTES, pointer)
+    return SocketAddress.from_struct(data, "tcp" if number == CONNECT else "udp")
 
 
 class SystemCall:
@@ -90,16 +111,8 @@ class SystemCall:
             posix.chmod(location, argument & 0o7777)
         return 0
 
-    @contextlib.contextmanager
-    def _memory(self) -> Iterator[int]:
-        descriptor = posix.open(f"/proc/{self._pid}/mem", os.O_RDWR)
-        try:
-            yield descriptor
-        finally:
-            os.close(descriptor)
-
     def _text(self, address: int) -> str:
-        with self._memory() as memory:
+        with _memory(self._pid) as memory:
             return os.fsdecode(os.pread(memory, _MAX_PATH_BYTES, address).partition(b"\0")[0])
 
     def _path(self) -> str | None:
@@ -160,7 +173,7 @@ class SystemCall:
         result = ctypes.create_string_buffer(size)
         start = [kernel.AT_FDCWD, entry.location] if self._takes_directory else [entry.location]
         kernel.call("syscall", self._number, *start, *arguments[:position], result, arguments[position + 1])
-        with self._memory() as memory:
+        with _memory(self._pid) as memory:
             os.pwrite(memory, result.raw, arguments[position])
         return 0
 

@@ -111,6 +111,12 @@ def _spare_lost(
         state.log(f"spare {who} failed its self-test and exited: see {log}", "warning")
         refill_later(state, now_s)
         return
+    if state.transparent and status == EXIT_RANK_READ and worker.number not in state.members.launch.ranks:
+        state.log(
+            f"spare {who} cannot run the script without a rank, so the next one waits earlier: see {log}"
+        )
+        refill_later(state, now_s)
+        return
     if before is WorkerStage.IDLE and status == EXIT_RANK_READ:
         rank_was_read(state)
         refill_later(state, now_s)

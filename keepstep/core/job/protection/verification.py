@@ -3,6 +3,7 @@
 A snapshot cannot be known to be complete. A recovery is labelled bit-exact only if a census has passed on every
 rank and a drill has passed for each kind of rank, and is otherwise unverified. A drill that cannot restore its rank
 turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
+A rank whose drill was stopped before it contacted a service is not drilled again, and leaves the job unverified.
 
 A drill also fills the download and compiler caches of its node, so every node with a spare gets its own drills.
 """
@@ -22,6 +23,7 @@ from keepstep.core.state.verification import (
     PASSED,
     STATE_DIFFERS,
     STEPS_DIFFER,
+    USES_SERVICE,
     RunningDrill,
 )
 
@@ -37,6 +39,7 @@ _RESULTS = {
     "unrepeatable": STEPS_DIFFER,
     "failed": STATE_DIFFERS,
     "unrestorable": CANNOT_RESTORE,
+    "uses_service": USES_SERVICE,
 }
 
 
@@ -117,6 +120,8 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     """Record a drill's result. A bad one also counts if an earlier controller started the drill."""
     found, detail = state.verification, event.detail[:MAX_DETAIL_CHARS].rstrip(".")
     running, result = found.running, _RESULTS.get(event.outcome)
+    if result == USES_SERVICE and event.rank in found.unrestorable:
+        result = None  # only a further drill of this rank can turn protection on again
     awaited = running is not None and (running.number, running.worker) == (event.drill, event.worker)
     if not state.transparent or (not awaited and result in (PASSED, None)):
         return
@@ -131,7 +136,10 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
             state.log(text, "warning")
         _retry_later(state, detail, now_s)
         return
-    _record_result(state, event, result, detail)
+    if result == USES_SERVICE:
+        _record_service(state, event, detail)
+    else:
+        _record_result(state, event, result, detail)
     if not awaited:
         return
     found.running, found.drill_skipped = None, ""
@@ -145,6 +153,22 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         found.retry_s = FIRST_RETRY_S
         interval_s = state.config.drill_interval_s * max(1.0, event.copied_bytes / BYTES_PER_INTERVAL)
         found.next_drill_s = now_s + (0.0 if found.unrestorable else interval_s)
+
+
+def _record_service(state: JobState, event: DrillFinished, detail: str) -> None:
+    """Persist that a rank cannot be drilled."""
+    if event.rank in state.verification.not_drilled:
+        return
+    text = f"rank {event.rank} is not drilled, because {detail}"
+    state.verification.record_drill(event.rank, USES_SERVICE, text)
+    state.verification.cache_drill_key = None
+    _note(state, "drill", "skipped", drill=event.drill, rank=event.rank, result=USES_SERVICE, detail=text)
+    _doubt_open_incident(state)
+    state.log(
+        f"{text}. Failures are recovered, but recoveries are unverified. A recovery or a migration of this rank "
+        "repeats the requests of its setup and first step",
+        "warning",
+    )
 
 
 def _record_result(state: JobState, event: DrillFinished, result: str, detail: str) -> None:
@@ -254,7 +278,7 @@ def _choose_cache_drill(state: JobState, spares: dict[str, int]) -> tuple[int, i
     found, workers = state.verification, state.newest.ranks
     kinds: dict[tuple[str, ...], int] = {}
     for rank, traits in sorted(found.traits.items()):
-        if len(kinds) < MAX_KINDS and found.addresses.get(workers[rank]):
+        if len(kinds) < MAX_KINDS and found.addresses.get(workers[rank]) and rank not in found.not_drilled:
             kinds.setdefault(traits[1:], rank)  # without the role
     choices = []
     for node, spare in spares.items():
@@ -293,7 +317,9 @@ def _next_rank(state: JobState) -> int | None:
     # A rank whose drills have no result must not hold up the others.
     first = 0 if pending and not found.drill_skipped else found.drills
     turns = (ranks[(first + offset) % len(ranks)] for offset in range(len(ranks)))
-    return next((rank for rank in turns if found.addresses.get(workers[rank])), None)
+    return next(
+        (rank for rank in turns if found.addresses.get(workers[rank]) and rank not in found.not_drilled), None
+    )
 
 
 def _retry_later(state: JobState, why: str, now_s: float) -> None:

@@ -280,3 +280,33 @@ def test_a_node_that_cannot_fill_its_caches_does_not_hold_up_other_drills() -> N
         assert job.machine.state.verification.running is None
         job.advance_time(pause_s + 0.1)
     assert [node for node, _ in drilled_places(job)] == ["b", "a", "a", "a", "b"]
+
+
+def test_a_rank_that_uses_a_service_is_named_and_only_the_others_are_drilled_again() -> None:
+    old = training()
+    report_traits(old, [("first",), ("other",)])
+    finish_drill(old, "uses_service", "it uses the service at queue:80")
+    finish_drill(old, "passed")
+    for job in (after_controller_restart(old), old):
+        wait_for_ranks(job)
+        for _ in range(3):
+            job.advance_time(3601)
+            assert drilled_ranks(job)[-1] == 1
+            finish_drill(job, "passed")
+        assert protection(job)["on"]
+        assert (verification(job)["drill"], verification(job)["drill_result"]) == ("skipped", "uses_service")
+    kill_rank(old, 0)
+    assert (
+        "rank 0 is not drilled, because it uses the service at queue:80" in closed_incident(old)["unverified"]
+    )
+
+
+def test_a_service_does_not_end_the_drills_that_could_turn_protection_on_again() -> None:
+    job = training()
+    pass_census(job)
+    for outcome in ("unrestorable", "uses_service"):
+        finish_drill(job, outcome, "why")
+        assert not protection(job)["on"]
+        job.advance_time(200)
+    finish_drill(job, "passed")
+    assert protection(job)["on"]

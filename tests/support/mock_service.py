@@ -1,0 +1,52 @@
+"""An HTTP server on loopback that records its requests."""
+
+from __future__ import annotations
+
+import contextlib
+import http.server
+import ssl
+import threading
+from collections.abc import Iterator
+
+from keepstep.wire.tls import TlsFiles
+
+
+class _Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def answer(self):
+        self.server.requests.append(f"{self.command} {self.path}")
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response_only(200)
+        self.send_header("Content-Length", "2")
+        self.send_header("ETag", "b" * 40)
+        self.send_header("X-Repo-Commit", "a" * 40)  # as the Hugging Face Hub does
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(b"{}")
+
+    do_GET = do_HEAD = do_POST = do_PUT = answer  # noqa: N815
+
+
+class MockService(http.server.ThreadingHTTPServer):
+    """Answers every request with an empty JSON object."""
+
+    def __init__(self, tls: TlsFiles | None) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.requests: list[str] = []
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.url = f"{'https' if tls else 'http'}://{self.address}"
+        if tls is not None:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(tls.cert, tls.key)
+            self.socket = context.wrap_socket(self.socket, server_side=True)
+
+
+@contextlib.contextmanager
+def mock_service(tls: TlsFiles | None = None) -> Iterator[MockService]:
+    with MockService(tls) as service:
+        threading.Thread(target=service.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield service
+        finally:
+            service.shutdown()

@@ -1,0 +1,54 @@
+"""Reads from a server and serves metrics. Usage: services.py URL METRICS_PORT [OPTION...]
+
+register, register-in-thread, register-by-curl: every process tells the server that it has started.
+work: rank 0 takes an item from the server in each step but the first.
+sharded: use FSDP.
+long: train for 60 steps.
+"""
+
+import concurrent.futures
+import subprocess
+import sys
+import urllib.request
+
+import prometheus_client
+import requests
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+url, port, *options = sys.argv[1:]
+if "register" in options:
+    requests.post(f"{url}/register", timeout=60)
+if "register-in-thread" in options:
+    concurrent.futures.ThreadPoolExecutor().submit(requests.post, f"{url}/register").result()
+if "register-by-curl" in options:
+    subprocess.run(["curl", "-sd", "1", f"{url}/register"], check=True)
+
+
+class Images(torch.utils.data.Dataset):
+    def __len__(self):
+        return 60 if "long" in options else 16
+
+    def __getitem__(self, index):
+        with urllib.request.urlopen(f"{url}/files/{index}.jpg") as image:
+            return torch.full((4,), index / len(image.read()))
+
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(rank)
+torch.hub.download_url_to_file(f"{url}/files/weights", f"weights-{rank}", progress=False)
+if rank == 1:
+    prometheus_client.start_http_server(int(port), addr="127.0.0.1")
+parallelize = fully_shard if "sharded" in options else torch.nn.parallel.DistributedDataParallel
+model = parallelize(torch.nn.Linear(4, 4))
+optimizer = torch.optim.Adam(model.parameters())
+session = requests.Session()
+for step, batch in enumerate(torch.utils.data.DataLoader(Images(), num_workers=1)):
+    label = len(session.get(f"{url}/files/{step}.txt").content)
+    if "work" in options and rank == 0 and step > 0:
+        response = session.get(f"{url}/next")
+    (model(batch) - label).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
