@@ -25,6 +25,7 @@ from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 from keepstep.worker.process import input_recorder
+from keepstep.worker.tensors import generators
 
 MAX_WAYPOINTS = 64
 _MAX_STEP_WRAPPERS = 4  # frames between a call of `step()` and the hook, such as a scheduler's
@@ -150,8 +151,10 @@ class ScriptState:
         has_saves = optimizer_traits and isinstance(optimizer_traits[-1], dict)
         self.collectives.saves.restore(optimizer_traits.pop() if has_saves else {}, final=final)
         traits.adopt(optimizer_traits)
-        if not sandbox.active():
-            external_resources.attach(resources)
+        # A client may draw random numbers when it connects, and the lost rank did not connect here.
+        generator_state = generators.host_state()
+        external_resources.after_restore(resources)
+        generators.set_host_state(generator_state)
         self.collectives.load_state(state.groups)
         return loss, inexact_reason
 

@@ -95,6 +95,9 @@ class ExternalResource:
     def _install(self, module: ModuleType, patches: Patches) -> None:
         """Make further changes to the library, without importing torch. Silencing takes precedence over them."""
 
+    def _follow(self, description: Any) -> None:
+        """Take on a result of `describe_library` after a restore in the sandbox, where calls stay silenced."""
+
 
 _Resource = TypeVar("_Resource", bound=type[ExternalResource])
 

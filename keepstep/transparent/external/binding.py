@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import sys
 import traceback
 import weakref
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from keepstep.transparent import sandbox
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
-from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.modules import namespace_of, type_name
 
 WHY_LEFT_OUT = "the connections and buffers of an external resource, which a replacement attaches again"
 
@@ -124,7 +125,8 @@ class ResourceBinding(SnapshotRule):
             replacement = self._wrap(name, original)
         patches.assign(owner, attribute, replacement)
         if isinstance(owner, ModuleType):
-            patches.assign_everywhere(original, replacement)
+            for module, alias in _imported_names(original):
+                patches.assign(module, alias, replacement)
 
     def _wrap(self, name: str, original: Any) -> Callable[..., Any]:
         if isinstance(original, type) or not callable(original):
@@ -175,6 +177,10 @@ class ResourceBinding(SnapshotRule):
         """Forget the instances of an earlier restore, which the rank may have dropped since."""
         self._restored.clear()
 
+    def follow(self, library_description: object) -> None:
+        """End a restore in the sandbox."""
+        self._guarded(self._resource._follow, library_description)
+
     def attach(self, library_description: object) -> None:
         """Attach the restored instances, and then the library. Call it once `is_silent` is False."""
         resource = self._resource
@@ -190,3 +196,14 @@ class ResourceBinding(SnapshotRule):
         self._skipped.clear()
         self._restored.clear()
         self._guarded(resource.attach_library, library_description)
+
+
+def _imported_names(function: object) -> list[tuple[ModuleType, str]]:
+    """Return the global variables that hold `function`, such as those of `from library import function as alias`."""
+    return [
+        (module, name)
+        for module in list(sys.modules.values())
+        if issubclass(type(module), ModuleType)
+        for name, value in list(namespace_of(module).items())
+        if value is function
+    ]

@@ -8,7 +8,7 @@ from types import ModuleType
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
-from keepstep.transparent import notices
+from keepstep.transparent import notices, sandbox
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.binding import WHY_LEFT_OUT, ResourceBinding, ResourceState
@@ -87,8 +87,8 @@ def before_restore() -> None:
         binding.before_restore()
 
 
-def attach(state: ResourceState) -> None:
-    """End the silence, and continue from a result of `capture`. Call it after `sandbox.leave` and the final restore."""
+def after_restore(state: ResourceState) -> None:
+    """Continue from a result of `capture`. Outside the sandbox, this ends the silence and attaches the resources."""
     descriptions = dict(state.description)
     for key in descriptions:
         module = key.partition(":")[0]
@@ -99,7 +99,11 @@ def attach(state: ResourceState) -> None:
     bindings = dict(_bindings)
     # One resource may connect through another.
     for binding in bindings.values():
-        binding.is_silent = False
+        binding.is_silent = sandbox.active()
     for resource, binding in bindings.items():
         # Releases up to 0.3.0 stored a description under the module's name alone.
-        binding.attach(descriptions.get(_stored_key(resource), descriptions.get(resource.module)))
+        description = descriptions.get(_stored_key(resource), descriptions.get(resource.module))
+        if binding.is_silent:
+            binding.follow(description)
+        else:
+            binding.attach(description)

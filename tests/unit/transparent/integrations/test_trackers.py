@@ -32,7 +32,7 @@ if replacement:
     log(100)
     state = type(service.capture())(ast.literal_eval(open("state").read()))
     sandbox.leave()
-    service.attach(state)
+    service.after_restore(state)
     for step in range(5, 8):
         log(step)
         service.capture()
