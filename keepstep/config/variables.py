@@ -20,7 +20,7 @@ INTERNAL = (
     *("BOOTSTRAP", "DRY_RUN", "FAULTS", "FAULT_SEED", "FILL", "FIXED_RANK", "LOCAL_RANK_IS_VIRTUAL"),
     *("NCCL_ERROR_HANDLING_DEFAULT", "PAGE", "RESUME", "SOCKET", "STACKS", "WORKER"),
     *("IDENTITY_PIPE", "LAUNCHER_VARIABLES", "NUM_GPUS_GIVEN", "RECORD_INPUTS", "SELF_TEST", "WRAPPER"),
-    *("IN_SELF_TEST", "UNPROTECTED"),
+    *("IN_SELF_TEST", "MLFLOW_RUNS", "UNPROTECTED"),
 )
 # Set for workers too. Outside a worker, the user has mistaken them for settings.
 WORKER_ONLY = {

@@ -21,6 +21,7 @@ from pathlib import Path, PosixPath
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
+from keepstep.core.state.launch import MLFLOW_RUNS_VARIABLE
 from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.wrapping.context import (
@@ -46,6 +47,8 @@ _TORCHRUN_DEFAULTS = {
     "virtual_local_rank": False,
 }
 
+_mlflow_runs: list[str] = []
+
 
 class _UnsupportedLaunchError(Exception):
     """The launcher must start its ranks itself. The arguments are the reason and, optionally, the fix."""
@@ -57,6 +60,20 @@ def install() -> None:
         for module, (name, handler) in _TORCH_HOOKS.items():
             when_imported(module, functools.partial(_hook, name=name, handler=handler))
         _hook(subprocess.Popen, "__init__", _on_popen)
+        when_imported("mlflow.tracking._tracking_service.client", _note_mlflow_runs)
+
+
+def _note_mlflow_runs(module: Any) -> None:
+    """Lightning's first process ends after its setup, so the rank that takes its place must continue its runs."""
+
+    def create_run(original: Any, *args: Any, **kwargs: Any) -> Any:
+        run = original(*args, **kwargs)
+        with contextlib.suppress(AttributeError):
+            _mlflow_runs.append(run.info.run_id)
+        return run
+
+    with contextlib.suppress(AttributeError):  # the ranks report a release that Keepstep cannot adapt
+        Patches().method(module.TrackingServiceClient, "create_run", create_run)
 
 
 def _hook(owner: object, name: str, handler: Callable[..., Any]) -> None:
@@ -168,6 +185,8 @@ def _on_popen(args: Any = (), env: dict[str, str] | None = None, cwd: Any = None
         worker = [f"--local_rank={_LOCAL_RANK}" if word == own else word for word in args]
     elif "lightning" in module and module.endswith(".launchers.subprocess_script"):
         per_node, node_rank = caller.f_locals["self"].num_processes, env["NODE_RANK"]
+        if _mlflow_runs:
+            env = env | {MLFLOW_RUNS_VARIABLE: " ".join(_mlflow_runs)}
     else:
         return NotImplemented
     nnodes = int(env["WORLD_SIZE"]) // per_node

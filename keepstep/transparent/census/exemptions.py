@@ -64,7 +64,6 @@ NAMES = {
     "rich": _CONSOLE,
     "colorama": _CONSOLE,
     "tensorboardX": _TRACKER,
-    "mlflow": _TRACKER,
     "google.protobuf": "message classes, built on first use",
     "fsspec": _CONNECTIONS,
     "urllib3": _CONNECTIONS,
