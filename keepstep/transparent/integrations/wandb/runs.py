@@ -72,7 +72,7 @@ class WandbRuns(ExternalResource):
     """Patches the library, and tracks its open runs by their identity."""
 
     module = "wandb"
-    consequence = "a replacement cannot continue the run"
+    consequence = "a replacement logs nothing to the run"
     _targets = (
         "wandb.sdk.wandb_init:_WandbInit.make_run_settings",
         "wandb.sdk.wandb_init:_WandbInit.set_sync_dir_suffix",

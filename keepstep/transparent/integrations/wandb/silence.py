@@ -19,6 +19,8 @@ class WandbSilence(ExternalResource):
     """Answers `init` with a run in the library's disabled mode."""
 
     module = "wandb"
+    # `WandbRuns` replaces the rule for this class. If it cannot, a replacement keeps the warm-up's disabled run.
+    classes = ("wandb.sdk.wandb_run:Run",)
     silenced = ("init", "login")
     exempt_modules = ("wandb", "sentry_sdk")
     consequence = "a warm-up may start a run of its own"
