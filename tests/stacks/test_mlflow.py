@@ -171,8 +171,51 @@ def test_trainer_loses_no_queued_metric(tmp_path):
 
 
 def test_lightning_continues_the_run_of_its_first_process(tmp_path):
-    job = logging_job("lightning", launched("python").environment, preload=["lightning"])
+    # Lightning reads its rank when it is imported, so it cannot be preloaded.
+    job = logging_job("lightning", launched("python").environment)
     job = dataclasses.replace(job, launcher=["python"])
     baseline = run_baseline(tmp_path / "baseline", job)
     outcome = check_failures(tmp_path, job, baseline)
     assert contents(outcome.outputs / "mlruns") == contents(baseline.outputs / "mlruns")
+
+
+def test_the_sandbox_reads_earlier_runs_but_writes_nothing(tmp_path):
+    script = """if True:
+        import sys
+        from keepstep.transparent import notices, sandbox
+        from keepstep.transparent.integrations import catalog
+        catalog.declare()
+        sandbox.enter()
+        catalog.watch()
+        import mlflow
+        mlflow.set_experiment("earlier")
+        (earlier,) = mlflow.search_runs(output_format="list")
+        assert mlflow.artifacts.load_text(f"runs:/{earlier.info.run_id}/weights.txt") == "weights"
+        for run_id in (earlier.info.run_id, None):
+            with mlflow.start_run(run_id):
+                mlflow.log_metric("loss", 1, synchronous=False).wait()
+                mlflow.log_text("other", "weights.txt")
+                mlflow.log_table({"a": [1]}, "table.json")
+                model = mlflow.pyfunc.log_model(
+                    name="model", python_model=lambda rows: rows, pip_requirements=[], registered_model_name="best"
+                )
+                mlflow.MlflowClient().set_registered_model_alias("best", "latest-run", model.registered_model_version)
+        mlflow.delete_run(earlier.info.run_id)
+        # Without attributes, the real method raises before it can send anything.
+        object.__new__(mlflow.telemetry.client.TelemetryClient).add_record(None)
+        assert not notices.take_unsent()
+        sandbox.leave()
+    """
+    import mlflow
+
+    with server(tmp_path / "server") as address, open(tmp_path / "server/requests.log") as log:
+        client = mlflow.MlflowClient(address["MLFLOW_TRACKING_URI"])
+        run = client.create_run(client.create_experiment("earlier"))
+        client.log_text(run.info.run_id, "weights", "weights.txt")
+        log.read()
+        variables = address | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        subprocess.run(
+            [sys.executable, "-c", script], cwd=tmp_path, env=os.environ | variables, check=True, timeout=200
+        )
+        requests = [line for line in log if " HTTP/1" in line]
+    assert requests and [line for line in requests if "GET " not in line and "/search " not in line] == []

@@ -48,8 +48,10 @@ def nested():
             pass
         return
     mlflow.set_experiment("nested")
+    random.seed(0)  # a file store draws for the ID of one new experiment in ten
     with mlflow.start_run(run_name="parent", log_system_metrics=True):
         mlflow.log_text("settings", "settings.txt")
+        assert not mlflow.search_runs(filter_string="tags.best = 'yes'", output_format="list")
         for step, loss in training():
             with mlflow.start_run(nested=True):
                 mlflow.log_param("process", os.getpid())
@@ -98,7 +100,7 @@ def lightning():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    logger = MLFlowLogger()
+    logger = MLFlowLogger("Default")
     logger.log_hyperparams({"process": os.getpid()})  # before `fit` starts the other ranks
     trainer = lightning.Trainer(
         accelerator="cpu",

@@ -12,6 +12,7 @@ from keepstep.transparent import sandbox
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.integrations.mlflow.private_store import PrivateRecords, PrivateStore
 from keepstep.transparent.integrations.mlflow.writes import RunWrites
+from keepstep.transparent.sandbox.network import downloads
 
 _CLIENT = "mlflow.tracking._tracking_service.client:TrackingServiceClient"
 _OPERATIONS = "mlflow.utils.async_logging.run_operations:RunOperations"
@@ -19,6 +20,13 @@ _TRACKING_STORE = "mlflow.tracking._tracking_service.registry:TrackingStoreRegis
 _REGISTRY_STORE = "mlflow.tracking._model_registry.registry:ModelRegistryStoreRegistry.get_store"
 _ARTIFACTS = (
     "mlflow.store.artifact.artifact_repository_registry:ArtifactRepositoryRegistry.get_artifact_repository"
+)
+# These read with POST requests.
+_SEARCHES = (
+    "mlflow.store.tracking.rest_store.RestStore._search_runs",
+    "mlflow.store.tracking.rest_store.RestStore.search_experiments",
+    "mlflow.store.tracking.rest_store.RestStore.search_logged_models",
+    "mlflow.store.model_registry.rest_store.RestStore.get_latest_versions",
 )
 # The fluent API's variables, which have a value for each thread.
 _THREAD_VARIABLES = ("_last_active_run_id", "_last_logged_model_id", "_ACTIVE_MODEL_CONTEXT")
@@ -59,6 +67,8 @@ class MlflowTracking(ExternalResource):
         self._fluent = module.tracking.fluent
         self._records = PrivateRecords(module)
         self._writes = RunWrites(module, patches)
+        downloads.register(downloads.CallerRole.DOWNLOADER, "mlflow")
+        downloads.register(downloads.CallerRole.READ_ONLY, *_SEARCHES)
 
         def without_journal(original: Any, *args: Any, **kwargs: Any) -> Any:
             """`RunWrites` decides what a replacement repeats, for which it must see a local store as it is."""

@@ -10,6 +10,7 @@ from typing import Any
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
+from keepstep.transparent.sandbox.network import downloads
 
 #: The keyword arguments of the warm-up's latest `wandb.init`.
 init_arguments: dict[str, Any] = {}
@@ -29,6 +30,7 @@ class WandbSilence(ExternalResource):
     def _install(self, module: Any, patches: Patches) -> None:
         if not sandbox.active():
             return
+        downloads.register(downloads.CallerRole.OPTIONAL, "sentry_sdk")  # older releases report to it
         in_sandbox = Patches()
         patches.on_remove(in_sandbox.remove)
         sandbox.before_leaving(in_sandbox.remove)
