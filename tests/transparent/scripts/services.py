@@ -49,6 +49,7 @@ for step, batch in enumerate(torch.utils.data.DataLoader(Images(), num_workers=1
     label = len(session.get(f"{url}/files/{step}.txt").content)
     if "work" in options and rank == 0 and step > 0:
         response = session.get(f"{url}/next")
-    (model(batch) - label).square().mean().backward()
+    for _ in range(6):  # with FSDP, enough collectives that the log is trimmed
+        (model(batch) - label).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
