@@ -357,7 +357,7 @@ class Agent:
         if self._workers.defer_start(action.worker, self._spec, segments, lambda: self._start(action)):
             return
         try:
-            self._workers.start(
+            worker = self._workers.start(
                 action.worker,
                 action.slot,
                 replace(self._spec, world_size=action.world_size or self._spec.world_size),
@@ -374,9 +374,7 @@ class Agent:
             return
         self._notify(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
         self._adoption.save(immediately=True)
-        self._console_router.follow(
-            action.worker, action.slot, action.rank, warms_up=action.bootstrap == "spare"
-        )
+        self._console_router.follow(worker, action.rank, warms_up=action.bootstrap == "spare")
 
     def _announce(self, announce: Announce) -> None:
         self._diagnostics.announced(announce)

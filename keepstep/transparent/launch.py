@@ -29,6 +29,7 @@ class _Launch:
     invocation: Invocation
     spare: bool
     logs: tuple[int, ...]  # until its warm-up ends, the worker's own descriptors of its log files
+    standard_input: int | None = None  # the launcher's, which a spare must not consume until then
 
 
 _launch: _Launch | None = None
@@ -41,6 +42,10 @@ def begin(command: Sequence[str], *, spare: bool = False) -> None:
     script_environment.note_launch()
     invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
     _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())
+    if spare:
+        _launch.standard_input = os.dup(0)
+        with open(os.devnull, "rb") as empty:
+            os.dup2(empty.fileno(), 0)
 
 
 def applies() -> bool:
@@ -79,9 +84,13 @@ def begin_warm_up() -> None:
 
 
 def end_warm_up() -> None:
-    """Mark the place in a replacement's logs from which the console shows them."""
+    """Mark the place in a replacement's logs from which the console shows them, and give it the launcher's input."""
     if _launch is None:
         return
+    if _launch.standard_input is not None:
+        os.dup2(_launch.standard_input, 0)
+        os.close(_launch.standard_input)
+        _launch.standard_input = None
     logs, _launch.logs = _launch.logs, ()
     _mark(logs, b"\n" + WARM_UP_ENDED)
     for descriptor in logs:

@@ -29,6 +29,7 @@ from keepstep.worker.session.rank_environment import guard_rank_variables, recor
 from keepstep.worker.session.spare_start import wait_for_rank
 
 MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
+_STREAMS = (1, 2, 0)  # in the order of a request, which may leave out the input
 # Both modes are built on this package, so they are loaded by name.
 MODEL_AWARE_API = "keepstep.model_aware.api"
 BOOTSTRAP, HOOKS = "keepstep.transparent.bootstrap", "keepstep.transparent.hooks"
@@ -38,7 +39,7 @@ def serve(agent: socket.socket) -> dict[str, Any]:
     """Fork a worker for each request, and return the request in the child. Exit when the agent disconnects."""
     children: set[int] = set()
     while True:
-        data, descriptors, _, _ = socket.recv_fds(agent, MAX_REQUEST_BYTES, 2)
+        data, descriptors, _, _ = socket.recv_fds(agent, MAX_REQUEST_BYTES, len(_STREAMS))
         if not data:
             os._exit(0)
         request = json.loads(data)
@@ -80,7 +81,7 @@ def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error
     try:
         os.setsid()
         os.chdir(request["directory"] or ".")
-        for descriptor, number in zip(descriptors, (1, 2), strict=True):
+        for descriptor, number in zip(descriptors, _STREAMS, strict=False):
             os.dup2(descriptor, number)
             os.close(descriptor)
         if request.get("cpus"):

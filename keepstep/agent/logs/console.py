@@ -38,6 +38,8 @@ BAR_INTERVAL_S = 1.0
 HIDDEN_STDOUT = (
     "keepstep: this rank prints to stdout, but only rank 0's is shown: use --tee 1 or keepstep logs"
 )
+WAITS_FOR_INPUT = "keepstep: this rank waits for the launcher's input, and does not count as hung meanwhile"
+PROMPT_CONTEXT_BYTES = 1024  # of a hidden stdout, shown once its rank waits for input
 
 _REFUSED = REFUSED.encode()
 _STDOUT, _STDERR = 1, 2
@@ -94,6 +96,12 @@ class _Tail:
         """Skip to the current end of the file."""
         self._partial.clear()
         self._offset = self._size()
+
+    def show_last(self, size_bytes: int) -> None:
+        """Continue this far before the current end of the file."""
+        self.skip()
+        self._offset = max(0, self._offset - size_bytes)
+        self._warming_up = False
 
     def lines(self) -> Iterator[bytes]:
         """Yield the new complete lines without line endings, except a warm-up's. A partial line is buffered."""
@@ -167,6 +175,8 @@ class _Followed:
     worker: int
     slot: int
     tails: dict[str, _Tail]
+    waits_for_input: Callable[[], bool]
+    is_interactive: bool = False  # it has waited for input, so its stdout is shown
     show: _Visibility = _Visibility.HELD
     initialized: bool = False
     rank: int | None = None
@@ -195,7 +205,15 @@ class WorkerConsole:
             await tick(POLL_INTERVAL_S)
             self.poll()
 
-    def follow(self, worker: int, slot: int, *, from_now: bool = False, warms_up: bool = False) -> None:
+    def follow(
+        self,
+        worker: int,
+        slot: int,
+        *,
+        from_now: bool = False,
+        warms_up: bool = False,
+        waits_for_input: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Follow a worker, holding its output until its role is known.
 
         `from_now` skips existing output. `warms_up` hides the output that precedes `WARM_UP_ENDED`, in which a
@@ -207,7 +225,7 @@ class WorkerConsole:
         if from_now:
             for tail in tails.values():
                 tail.skip()
-        self._followed[worker] = _Followed(worker, slot, tails)
+        self._followed[worker] = _Followed(worker, slot, tails, waits_for_input)
 
     def on_hello(self, worker: int) -> None:
         """Note that a worker has called init(), so its role will be known soon."""
@@ -257,7 +275,20 @@ class WorkerConsole:
             ):
                 followed.show = _Visibility.SHOWN
             if followed.show is _Visibility.SHOWN:
-                self._show_new(followed)
+                if followed.waits_for_input():
+                    self._show_prompt(followed)
+                else:
+                    self._show_new(followed)
+
+    def _show_prompt(self, followed: _Followed) -> None:
+        """Print all output of a worker that waits for input. A prompt is no complete line."""
+        if not followed.is_interactive:
+            if not self._wanted(followed, "stdout"):
+                followed.tails["stdout"].show_last(PROMPT_CONTEXT_BYTES)
+            followed.is_interactive = True
+            self._emit(followed, "stderr", WAITS_FOR_INPUT.encode())
+        self._show_new(followed)
+        self._rest(followed)
 
     def _flush(self, followed: _Followed) -> None:
         """Before a role change, print pending output and skip the output that is hidden."""
@@ -292,7 +323,7 @@ class WorkerConsole:
         bit = _MASK_OF[stream]
         if self._tee(followed.slot) & bit:
             return True
-        by_default = stream == "stderr" or followed.rank == 0
+        by_default = stream == "stderr" or followed.rank == 0 or followed.is_interactive
         return by_default and not self._redirects(followed.slot) & bit
 
     def _emit(self, followed: _Followed, stream: str, line: bytes) -> None:
@@ -336,12 +367,14 @@ class ConsoleRouter:
             self._console = WorkerConsole(self._config.console, run_dir, spec.tee, spec.redirects)
         return self._console
 
-    def follow(self, worker: int, slot: int, rank: int | None = None, *, warms_up: bool = False) -> None:
+    def follow(self, worker: WorkerProcess, rank: int | None = None, *, warms_up: bool = False) -> None:
         """Follow a new worker. If it has a rank, show its output from the first line."""
         if self._console is not None:
-            self._console.follow(worker, slot, warms_up=warms_up)
+            self._console.follow(
+                worker.number, worker.slot, warms_up=warms_up, waits_for_input=worker.waits_for_input
+            )
             if rank is not None:
-                self._console.promoted(worker, rank, 0, fresh=True)
+                self._console.promoted(worker.number, rank, 0, fresh=True)
 
     def adopt(self, worker: WorkerProcess) -> None:
         """Follow an adopted worker from its current position."""

@@ -225,7 +225,8 @@ def sample_worker(worker: WorkerProcess, others_wait: bool, children_s: Mapping[
         step=segment.step,
         phase=phase_name(segment),
         phase_age_s=(time.monotonic_ns() - segment.phase_since_ns) / 1e9,
-        others_wait=others_wait,
+        # A rank at a breakpoint does not hang. The console says that it waits for input.
+        others_wait=others_wait and not worker.waits_for_input(),
         children_cpu_s=children_s.get(pid),
         violation=validation_error(segment),
     )

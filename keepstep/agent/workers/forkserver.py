@@ -67,6 +67,7 @@ class ForkServer:
         stdout: int,
         stderr: int,
         cpus: Collection[int] = (),
+        stdin: int | None = None,
     ) -> int:
         """Start `[python, -u, ...]` and return its PID. Raises OSError."""
         request = {
@@ -75,7 +76,8 @@ class ForkServer:
             "directory": directory,
             "cpus": sorted(cpus),
         }
-        socket.send_fds(self._socket, [json.dumps(request).encode()], [stdout, stderr])
+        streams = [stdout, stderr] if stdin is None else [stdout, stderr, stdin]
+        socket.send_fds(self._socket, [json.dumps(request).encode()], streams)
         reply = self._read(self._socket.recv(_MAX_MESSAGE_BYTES))
         if "error" in reply:
             raise OSError(reply["error"])

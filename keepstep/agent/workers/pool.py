@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -14,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.workers import limits
+from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.counters import phase_name, published_of, step_of
 from keepstep.agent.workers.environment import (
     WorkerPlacement,
@@ -126,6 +127,10 @@ class WorkerProcess:
     def pid(self) -> int:
         """The PID of the process that sent Hello, or until then of the process that the agent started."""
         return self.python_pid or self.process.pid
+
+    def waits_for_input(self) -> bool:
+        """Return whether the script is blocked on the launcher's input, as at a breakpoint."""
+        return self.alive and procfs.is_reading_input(self.pid)
 
     @property
     def status(self) -> int | None:
@@ -258,7 +263,9 @@ class NodeWorkers:
         placement = replace(worker.placement, rank=None, bootstrap="spare")
         command, cpus = starter_command_line(spec, placement), self._cpus.get(worker.slot, ())
         assert command is not None
-        start = partial(Process.start, command, directory=spec.working_dir or None, cpus=cpus)
+        start = partial(
+            Process.start, command, directory=spec.working_dir or None, cpus=cpus, stdin=_input_of(placement)
+        )
         environment = worker_environment(spec, placement, self._token, tls=self._tls)
         try:
             self._prestarted[worker.slot] = PrestartedProcess(start, environment, self._run_dir, number)
@@ -426,6 +433,7 @@ class NodeWorkers:
                 stderr=stderr,
                 on_exit=on_exit,
                 cpus=self._cpus.get(placement.slot, ()),
+                stdin=_input_of(placement),
             )
             limits.restore_for_child(process.pid)
             return process
@@ -473,6 +481,16 @@ class NodeWorkers:
             if not any(segment is not None and segment.step >= wanted for segment in later):
                 return False
         return True
+
+
+def _input_of(placement: WorkerPlacement) -> int | None:
+    """Return the launcher's standard input, which ranks share as under torchrun, or None if the worker gets none.
+
+    A spare of transparent mode sets it aside until it takes over. Other spares would consume it while they warm up.
+    """
+    if sys.__stdin__ is None:  # it was closed at the start, so descriptor 0 is now some other file
+        return None
+    return 0 if placement.rank is not None or placement.bootstrap in ("restart", "spare") else None
 
 
 def _files(segment_dir: Path, number: int) -> tuple[Path, Path]:

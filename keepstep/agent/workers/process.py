@@ -87,18 +87,19 @@ class Process:
         kill_group_on_exit: bool = True,
         cpus: Collection[int] = (),
         pass_fds: Collection[int] = (),
+        stdin: int | None = None,
     ) -> Process:
         """Start a process. `on_exit()` runs in the event loop when it exits. Raises OSError.
 
         With `kill_group_on_exit`, the rest of its group is killed at that point. Otherwise the caller must do
-        so.
+        so. Without `stdin`, its input is empty.
         """
         with _affinity(cpus):
             child = subprocess.Popen(
                 command,
                 env=environment,
                 cwd=directory,
-                stdin=subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL if stdin is None else stdin,
                 stdout=stdout,
                 stderr=stderr,
                 pass_fds=pass_fds,
@@ -122,9 +123,12 @@ class Process:
         stderr: int,
         on_exit: Callable[[], None],
         cpus: Collection[int] = (),
+        stdin: int | None = None,
     ) -> Process:
         """Start a Python command through the fork server. Raises OSError."""
-        pid = server.fork(command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus)
+        pid = server.fork(
+            command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus, stdin=stdin
+        )
         found = procfs.stat(pid)
         process = cls(pid, 0 if found is None else found.started, on_exit, forked_by=server)
         process._watch()

@@ -6,6 +6,7 @@ import os
 from dataclasses import dataclass
 
 _PF_EXITING = 0x4
+_READ_CALL = {"x86_64": b"0", "aarch64": b"63", "ppc64le": b"3"}.get(os.uname().machine)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,20 @@ def io_bytes(pid: int) -> int | None:
         return None
     counters = dict(line.split(b": ") for line in text.splitlines())
     return int(counters.get(b"rchar", 0)) + int(counters.get(b"wchar", 0))
+
+
+def is_reading_input(pid: int) -> bool:
+    """Return whether a process's main thread sleeps in a read of this process's standard input.
+
+    The result is False where the kernel does not show the system calls of a child.
+    """
+    call = (read(pid, "syscall", 256) or b"").split()
+    if not call or call[0] != _READ_CALL:
+        return False
+    try:  # PyTorch's debugger opens the input again, under another descriptor
+        return os.readlink(f"/proc/{pid}/fd/{int(call[1], 16)}") == os.readlink("/proc/self/fd/0")
+    except OSError:
+        return False
 
 
 def environment(pid: int) -> dict[str, str]:
