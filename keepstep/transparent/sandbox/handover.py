@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import stat
 from collections.abc import Collection, Iterable, Iterator
 
@@ -14,6 +15,7 @@ from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
 
+_DIGIT = re.compile(r"\d")
 _KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O_PATH
 
 
@@ -100,11 +102,13 @@ class Handover:
         """Return the rank's log of the same name, for a log in a directory that only the warm-up has made."""
         if not fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND or os.path.isdir(os.path.dirname(path)):
             return None
-        # After a resume, `expected` names the files of an earlier job, which this one may have been copied from.
-        if self._view.hiding.history.pauses is not None:
-            return None
         unclaimed = set(expected) - {own for _, own, _ in self._descriptors}
         logs = [log for log in unclaimed if os.path.basename(log) == os.path.basename(path)]
+        hiding = self._view.hiding
+        if hiding.history.pauses is not None:
+            # These are the logs of an earlier job, which may have had another launch directory or output option.
+            same_job = (log for log in logs if paths.within(log, hiding.start_directory))
+            logs = [log for log in same_job if _DIGIT.sub("0", log) == _DIGIT.sub("0", path)]
         return logs[0] if len(logs) == 1 else None
 
 

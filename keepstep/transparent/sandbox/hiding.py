@@ -43,7 +43,7 @@ class Hiding:
         self.enabled = True
         self._is_exempt, self._real = is_exempt, real
         self._scratch = scratch
-        self._start_directory = posix.getcwd()
+        self.start_directory = posix.getcwd()
         self._uncovered: set[str] = set()
         self._claimed: set[str] = set()  # directories that the warm-up believes it has created
         self._denied: set[str] = set()  # directories that it was told are absent
@@ -65,7 +65,7 @@ class Hiding:
             return None
         if not stat.S_ISREG(found.st_mode) or self._is_exempt(path):
             return None
-        key = name_key(name, self._start_directory)
+        key = name_key(name, self.start_directory)
         if found.st_ctime_ns < history.first_commit_ns:
             if key in history.found or key in history.missed:
                 self._found_by_setup[path] = key in history.found
@@ -74,7 +74,7 @@ class Hiding:
             self._uncover(path)
             return True
         names = (name, os.path.join(os.path.dirname(name), ANY_FILE))
-        return False if any(name_key(one, self._start_directory) in history.missed for one in names) else None
+        return False if any(name_key(one, self.start_directory) in history.missed for one in names) else None
 
     def born_ns(self, path: str, found: os.stat_result) -> int | None:
         """Return when the job created the file, or None if it is older than the job or is never hidden."""
@@ -86,7 +86,7 @@ class Hiding:
             return None
         if self.history.was_staged(born_ns, found.st_mtime_ns):
             return None
-        return None if self._is_exempt(path) or paths.within(self._start_directory, path) else born_ns
+        return None if self._is_exempt(path) or paths.within(self.start_directory, path) else born_ns
 
     def hides(self, path: str, found: os.stat_result, *, listed: bool = False) -> bool:
         """Whether an existence check, or with `listed` a listing, misses the file."""
@@ -129,7 +129,7 @@ class Hiding:
             return False
         # What the rank's setup has found there came from another rank, and no warm-up writes it.
         was_found = self._found_by_setup.get(path)
-        if was_found or name_key(path, self._start_directory) in self.history.found:
+        if was_found or name_key(path, self.start_directory) in self.history.found:
             return False
         if was_found is None and not self._seems_new(folder):
             return False
