@@ -6,6 +6,7 @@ import functools
 import importlib
 import importlib.metadata
 import pkgutil
+import sys
 
 from keepstep.patching.declarations import Integration
 from keepstep.patching.registry import IntegrationRegistry
@@ -37,6 +38,9 @@ def declare() -> None:
     for integration in built_in():
         if integration.declare is not None:
             integration.declare()
+    # The integrations have imported this module, unless it cannot be loaded on this Python.
+    if (rules := sys.modules.get("keepstep.transparent.snapshot.rules")) is not None:
+        rules.declaring_functions.append(declare)
 
 
 @functools.cache

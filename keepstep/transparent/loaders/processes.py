@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import _utils
 
 from keepstep.transparent.loaders.worker import run_worker
+from keepstep.transparent.snapshot.rules import declaring_functions
 from keepstep.worker.process.loader_processes import stop_workers
 
 _JOIN_S = 10.0
@@ -39,7 +40,9 @@ class Processes:
         requests = self._context.Queue()
         requests.cancel_join_thread()
         queues = (requests, self._results, self._done)
-        worker = self._context.Process(target=run_worker, args=(loop, arguments, number, queues, progress))
+        worker = self._context.Process(
+            target=run_worker, args=(loop, arguments, number, queues, progress, declaring_functions)
+        )
         worker.daemon = True
         worker.start()
         self.workers[number], self.requests[number] = worker, requests

@@ -51,10 +51,17 @@ def roots_of(arguments: Sequence[Any]) -> dict[str, object]:
 
 
 def run_worker(
-    loop: Callable[..., None], arguments: tuple[Any, ...], number: int, queues: Any, progress: Any
+    loop: Callable[..., None],
+    arguments: tuple[Any, ...],
+    number: int,
+    queues: Any,
+    progress: Any,
+    declaring_functions: Sequence[Callable[[], None]],
 ) -> None:
     """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
     scope.in_worker = True
+    for declare in declaring_functions:
+        declare()
     requests, results, done = queues
     channel = _Channel(
         number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)

@@ -87,6 +87,8 @@ class KeepOwn(SnapshotRule):
 
 
 _rules: dict[type | str, SnapshotRule] = {}
+#: The functions that have registered rules by name. A child process that is not forked must call them too.
+declaring_functions: list[Callable[[], None]] = []
 
 
 def register_rule(cls: type | str, rule: SnapshotRule, patches: Patches | None = None) -> None:
