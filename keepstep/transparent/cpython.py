@@ -210,9 +210,9 @@ def write_pairwise(pairs: object, source: object, last: object) -> None:
     _write(id(pairs) + 3 * _WORD, last)
 
 
-def size_address(container: list[Any] | set[Any]) -> int:
-    """Return the address of the length of a list or set."""
-    return id(container) + (_SET_FILL + _WORD if type(container) is set else 2 * _WORD)
+def size_address(container: object) -> int:
+    """Return the address of the length of a list, set or deque."""
+    return id(container) + (_SET_FILL + _WORD if issubclass(type(container), set) else 2 * _WORD)
 
 
 def state_offsets(cls: type) -> Sequence[int] | None:

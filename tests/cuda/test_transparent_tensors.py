@@ -6,6 +6,7 @@ import weakref
 
 import torch
 
+from keepstep.transparent.census import objects
 from keepstep.transparent.tensors import retention, slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
@@ -84,3 +85,17 @@ def count_waits() -> None:
 
 def test_capture_batches_its_copies(stub: Lane) -> None:
     stub.spawn(count_waits)
+
+
+def probe_subclass() -> None:
+    class Tagged(torch.Tensor):
+        pass
+
+    tensor = torch.zeros(4, device="cuda").as_subclass(Tagged)
+    _, probe = objects.classify(Tagged)
+    before = probe(tensor)
+    assert probe(tensor) == before != probe(tensor.add_(1))
+
+
+def test_census_sees_a_write_to_a_tensor_subclass(lane: Lane) -> None:
+    lane.spawn(probe_subclass)

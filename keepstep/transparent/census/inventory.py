@@ -113,7 +113,7 @@ class LibraryInventory:
             elif isinstance(watch, ObjectGroup):
                 self._tagged += [(watch, obj) for obj in watch.containers if id(obj) not in self._attributes]
         addresses = (
-            cpython.dict_version_address(obj) if type(obj) is dict else cpython.size_address(obj)
+            cpython.dict_version_address(obj) if issubclass(type(obj), dict) else cpython.size_address(obj)
             for _, obj in self._tagged
         )
         self._tags = Words(array("q", addresses))
@@ -251,7 +251,7 @@ class LibraryInventory:
     # ---- comparing ------------------------------------------------------------------------------
 
     def compare_written(self) -> tuple[list[LibraryChange], list[LibraryChange]]:
-        """Compare the namespaces and dicts that were written to, and the lists and sets that have another length.
+        """Compare the namespaces and dicts that were written to, and the other containers that have another length.
 
         This is fast enough for every step.
 

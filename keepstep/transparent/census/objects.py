@@ -190,10 +190,11 @@ def _probe_array(values: Any) -> object:
 
 def _probe_tensor(tensor: torch.Tensor) -> object:
     """The version counts in-place operations without a device synchronization. Only the checksum sees writes to `.data`."""
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
-        return None
     with torch._C.DisableTorchFunction():
         version = 0 if tensor.is_inference() else tensor._version
+        # A subclass with its own dispatch keeps its data in attributes, which are watched too.
+        if torch._C._dispatch_keys(tensor).has(torch._C.DispatchKey.Python):
+            return version
         if not tensor.is_cpu or tensor.layout is not torch.strided:
             return version
         storage = tensor.untyped_storage()
@@ -206,6 +207,8 @@ def _probe_bit_generator(generator: Any) -> object:
     def plain(state: Any) -> object:
         if type(state) is dict:
             return tuple(map(plain, state.values()))
+        if type(state) in (tuple, list, range):  # in a `SeedSequence`
+            return tuple(map(plain, state))
         return state if isinstance(state, SCALARS) else state.tobytes()
 
     return plain(generator.state)

@@ -7,6 +7,7 @@ reused by new ones.
 from __future__ import annotations
 
 import gc
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from operator import is_
@@ -82,18 +83,21 @@ class ObjectGroup:
         self._objects[::2] = objects
         self._old = gc.get_referents(*self._objects)
         # The collector skips keys that are strings.
-        self._dicts: list[Any] = [obj for obj in objects if type(obj) is dict]
-        self._keys = list(map(tuple, self._dicts))
+        self._dicts: list[Any] = [obj for obj in objects if issubclass(type(obj), dict)]
+        self._keys = self._read_keys()
+
+    def _read_keys(self) -> list[tuple[object, ...]]:
+        return list(map(tuple, map(dict.keys, self._dicts)))  # a subclass may override `__iter__`
 
     @property
     def containers(self) -> list[Any]:
-        """The plain dicts, lists and sets."""
-        return [obj for obj in self._objects[::2] if (cls := type(obj)) is dict or cls is list or cls is set]
+        """The dicts, lists, sets and deques, including instances of their subclasses."""
+        return [obj for obj in self._objects[::2] if issubclass(type(obj), (dict, list, set, deque))]
 
     def compare(self) -> list[LibraryChange]:
         """Return the objects that have changed since the last look."""
         old, new = self._old, gc.get_referents(*self._objects)
-        old_keys, keys = self._keys, list(map(tuple, self._dicts))
+        old_keys, keys = self._keys, self._read_keys()
         if _identical(old, new) and _identical(gc.get_referents(*old_keys), gc.get_referents(*keys)):
             return []
         self._old, self._keys = new, keys
@@ -159,8 +163,9 @@ class NativeState:
     def _read(self) -> object:
         try:
             return self._probe(self._obj)
-        except Exception:  # such as a tensor without storage
-            return None
+        except Exception:
+            # This equals no other reading, so the object is adopted, or the census fails and names it.
+            return object()
 
     def compare(self) -> list[LibraryChange]:
         """Return the object if it has changed since the last look."""
