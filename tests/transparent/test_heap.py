@@ -1,6 +1,14 @@
 """State that only a copy of the heap can carry over: autograd graphs, moving variables, large lists and open files."""
 
-from tests.transparent.harness import JobDescription, Kill, check
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    Stop,
+    assert_continues,
+    check,
+    run_baseline,
+    run_protected,
+)
 from tests.transparent.harness.drills import Drills
 
 
@@ -38,3 +46,21 @@ def test_idle_threads_continue_with_their_variables(tmp_path):
 def test_replacement_continues_in_the_directory_and_environment_of_the_setup(tmp_path):
     plan = [Drills(), Kill(14, ranks=(0,)), Kill(19, ranks=(0,))]
     check(tmp_path, JobDescription("run_directory.py"), plan)
+
+
+def test_resumed_job_continues_in_the_directory_of_its_first_setup(tmp_path):
+    job = JobDescription(
+        "run_directory.py",
+        options=("--checkpoint-every", "4steps"),
+        checkpoints=tmp_path / "saved",
+        volatile=["*.log"],
+    )
+    first = run_protected(tmp_path / "first", job, [Stop(4, saved=True)])
+    second = run_protected(tmp_path / "second", job, [Kill(20, ranks=(0,))], after=first)
+    assert_continues(run_baseline(tmp_path / "baseline", job), first, second)
+    assert len(set((second.outputs / "runs-0/finished/train.log").read_text().splitlines())) == 24
+
+
+def test_profiler_continues_its_schedule(tmp_path):
+    plan = [Drills(), Kill(15), Kill(26, ranks=(0,))]
+    check(tmp_path, JobDescription("profiled.py", volatile=["trace-*"]), plan)

@@ -10,11 +10,12 @@ import functools
 import sys
 from types import FunctionType
 
+from keepstep.transparent.snapshot.modules import type_name
+
 _COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/interpreter/compiler.py"
 _CARRIED = "restored by snapshot/interpreter/process.py or snapshot/interpreter/settings.py"
 _CONSOLE = "console output"
 _TRACKER = "an experiment tracker's connection and buffers, which never feed back into training"
-_CONNECTIONS = "connection pools and caches of file listings"
 
 # Packages, modules and single variables (`module.name`, `module.Class.name`).
 NAMES = {
@@ -35,9 +36,6 @@ NAMES = {
     "torch.utils._sympy": _COMPILER,
     "torch.jit": _COMPILER,
     "torch._jit_internal": _COMPILER,
-    "triton": _COMPILER,
-    "sympy": _COMPILER,
-    "mpmath": _COMPILER,
     "torch._ops": "operators, looked up on first use",
     "torch.ops": "operators, looked up on first use",
     "torch._library": "the operator registry",
@@ -57,20 +55,7 @@ NAMES = {
         for name in ("_lazy_seed_tracker", "_queued_calls")
     },
     "torch.multiprocessing": "handles of this process's shared memory",
-    "transformers.conversion_mapping._checkpoint_conversion_mapping_cache": "a table, built at the first save",
-    "matplotlib.text._get_text_metrics_function": "a cache of the sizes of texts",
-    "matplotlib.pyplot._backend_mod": "the backend that rcParams names, loaded at the first plot",
-    "tqdm": _CONSOLE,
-    "rich": _CONSOLE,
-    "colorama": _CONSOLE,
     "tensorboardX": _TRACKER,
-    "google.protobuf": "message classes, built on first use",
-    "fsspec": _CONNECTIONS,
-    "urllib3": _CONNECTIONS,
-    "httpx": _CONNECTIONS,
-    "filelock": "locks that this process holds",
-    "psutil": "measurements of this process",
-    "typing_extensions": "caches of type expressions",
 }
 
 # The standard library holds caches, the import machinery, logging, warning registries and handles of the
@@ -98,11 +83,23 @@ CLASSES = {
     "torch.distributed.distributed_c10d.ProcessGroup": "a process group, which Keepstep rebuilds",
 }
 
+_made_on_first_use: set[str] = set()
+
 
 def exempt(name: str, reason: str) -> None:
     """Add a package, module or variable of an integration's library, before the script starts."""
     NAMES[name] = reason
     is_exempt_module.cache_clear()
+
+
+def exempt_instances(class_name: str, reason: str) -> None:
+    """Add a class of an integration's library, as `module.qualname`."""
+    CLASSES[class_name] = reason
+
+
+def exempt_first_use(class_name: str) -> None:
+    """Let any class gain an attribute of this type, such as a lock that its first instance creates."""
+    _made_on_first_use.add(class_name)
 
 
 @functools.cache
@@ -117,8 +114,8 @@ def is_exempt_module(name: str) -> bool:
 
 
 def is_made_on_first_use(name: str, value: object) -> bool:
-    """Return whether a class gets this attribute with its first instance: tqdm's lock, or PyTorch's `step` wrapper."""
-    if type(value) is getattr(sys.modules.get("tqdm.std"), "TqdmDefaultWriteLock", None):
+    """Return whether a class gets this attribute with its first instance, like PyTorch's `step` wrapper."""
+    if type_name(type(value)) in _made_on_first_use:
         return True
     return name == "step" and type(value) is FunctionType and vars(value).get("hooked") is True
 

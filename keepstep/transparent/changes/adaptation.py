@@ -30,7 +30,14 @@ from keepstep.transparent.collectives.operations.results import ResultRenaming
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot.images.comparison import paths
-from keepstep.transparent.snapshot.images.image import Image, decode, encode, without_data, without_roots
+from keepstep.transparent.snapshot.images.image import (
+    Image,
+    decode,
+    encode,
+    in_version_of,
+    without_data,
+    without_roots,
+)
 from keepstep.transparent.snapshot.interpreter.process import SETUP_ENVIRONMENT
 from keepstep.transparent.snapshot.interpreter.stack import Stack, site_of
 from keepstep.transparent.tensors.optimizers import family_of
@@ -173,7 +180,9 @@ class RecordAdaptation:
             storages = StorageVersions(state.tensors, self._new_row)
             # The new setup's directory and variables stay in force, like its other settings.
             saved = without_roots(image, [*late, SETUP_ENVIRONMENT])
-            merge = HeapMerge(HeapVersions(saved, first, new, storages), self._precedents)
+            merge = HeapMerge(
+                HeapVersions(saved, first, in_version_of(new, first), storages), self._precedents
+            )
             image, tensors = merge.run(), storages.merged_pages()
             report, numbers = merge.report, merge.numbers
             self._check_modules(image, late, report)

@@ -1,9 +1,10 @@
-"""Libraries that read and write files in native code, and need only a few declarations each."""
+"""Libraries that keep data or write files in native code, and need only a few declarations each."""
 
 from __future__ import annotations
 
 from keepstep.patching.declarations import Integration
-from keepstep.transparent.sandbox.native import FILL, READ, WRITE, FileFunction, register_file_functions
+from keepstep.transparent.sandbox.native import READ, WRITE, FileFunction, register_file_functions
+from keepstep.transparent.snapshot.declared_types import CACHE_ATTRIBUTES, Treatment, declare_types
 
 _CONTAINS_WRITES = "Keeps warm-ups and drills from writing the job's files."
 
@@ -16,17 +17,15 @@ def _declare_safetensors() -> None:
     )
 
 
-def _declare_tokenizers() -> None:
-    register_file_functions(
-        "tokenizers",
-        FileFunction("Tokenizer.save", 1, "path", WRITE),
-        FileFunction("Tokenizer.from_file", 0, "path", READ),
-        FileFunction("models.Model.save", 1, "folder", FILL),
+def _declare_pandas() -> None:
+    CACHE_ATTRIBUTES["pandas"] = "_cache"
+    declare_types(
+        Treatment.MOSTLY_CONSTANT,
+        "pandas._libs.internals.BlockManager",
+        "pandas.core.internals",
+        "pandas.Index",
+        "pandas.core.indexes.base.Index",
     )
-
-
-def _declare_h5py() -> None:
-    register_file_functions("h5py", FileFunction("File.__init__", 1, "name", READ, "mode"))
 
 
 def _declare_opencv() -> None:
@@ -42,18 +41,18 @@ INTEGRATIONS = (
         declare=_declare_safetensors,
     ),
     Integration(
-        name="tokenizers",
-        distributions=("tokenizers",),
-        tested=("0.23",),
-        purpose=_CONTAINS_WRITES,
-        declare=_declare_tokenizers,
+        name="pandas",
+        distributions=("pandas",),
+        tested=("3.1",),
+        purpose="Stores a DataFrame once, and checks it for changes.",
+        declare=_declare_pandas,
     ),
     Integration(
-        name="h5py",
-        distributions=("h5py",),
-        tested=("3.16",),
-        purpose=_CONTAINS_WRITES,
-        declare=_declare_h5py,
+        name="Pillow",
+        distributions=("pillow",),
+        tested=("13",),
+        purpose="Captures images.",
+        declare=lambda: declare_types(Treatment.PICKLED_DATA, "PIL.Image.Image"),
     ),
     Integration(
         name="OpenCV",

@@ -9,6 +9,8 @@ from typing import Any
 
 from keepstep.patching.declarations import Adapter, Integration, locate
 from keepstep.patching.patches import Patches
+from keepstep.transparent.census.exemptions import exempt
+from keepstep.transparent.snapshot.declared_types import Treatment, declare_types
 
 _REASON = "{who} chooses kernels by timing, so those of a replacement may round differently. {fix}"
 
@@ -46,12 +48,18 @@ def autotuner_watch(
     )
 
 
+def _declare_triton() -> None:
+    exempt("triton", "compiler state and caches: a replacement compiles again")
+    declare_types(Treatment.PROCESS_LOCAL, "triton")
+
+
 INTEGRATIONS = (
     Integration(
         name="Triton",
         distributions=("triton", "pytorch-triton"),
         tested=("3.9",),
         purpose="Labels recoveries as unverified once a kernel was chosen by timing.",
+        declare=_declare_triton,
         adapters=(
             autotuner_watch(
                 "triton.runtime.autotuner",

@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
+from keepstep.transparent.census.exemptions import exempt
 
 
 def _install(module: ModuleType, patches: Patches) -> None:
@@ -54,6 +55,7 @@ INTEGRATIONS = (
         distributions=("urllib3",),
         tested=("2.8",),
         purpose="Leaves idle HTTP connections, such as those of a `requests.Session`, out of snapshots.",
+        declare=lambda: exempt("urllib3", "connection pools"),
         adapters=(
             Adapter(
                 module="urllib3.connectionpool",

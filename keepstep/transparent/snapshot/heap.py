@@ -37,7 +37,9 @@ from keepstep.transparent.snapshot.interpreter.process import BOOKKEEPING, Proce
 from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
+from keepstep.transparent.snapshot.kinds.classify import fall_back_to_pickling
 from keepstep.transparent.snapshot.kinds.referents import write_held
+from keepstep.transparent.snapshot.kinds.torch_fields import in_restore_order
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
@@ -301,7 +303,11 @@ class Heap:
         walker, changed = self._walker, False
         for key, route in routes(self._root, walker.node, walker.problems).items():
             holders = [holder for holder, _ in route]
-            if (label := route[0][1]).startswith(ADOPTED):
+            # An attribute is two steps from its owner, because the attribute dict has a node of its own.
+            if len(route) > 1 and route[-2][1] == ("attributes",) and _pickle_owner(holders[-2], key):
+                walker.invalidate({holders[-2]})
+                changed = True
+            elif (label := route[0][1]).startswith(ADOPTED):
                 module, _, name = label.removeprefix(ADOPTED).partition(":")
                 self.adopted.discard((module, name))
                 self.abandoned[module, name], changed = walker.problems[key][0], True
@@ -426,6 +432,10 @@ class Heap:
                 load(module)
 
 
+def _pickle_owner(owner: int, part: int) -> bool:
+    return fall_back_to_pickling(*cpython.objects_at(array("Q", (owner, part))))
+
+
 def _take_over(holder: object) -> bool:
     rule = rule_for(type(holder))
     return rule is not None and not rule.applies(holder) and rule.take_over(holder)
@@ -438,12 +448,15 @@ def _held_steps(route: list[tuple[int, Any]], walker: HeapWalker) -> list[tuple[
 
 def _restore_held(builder: Builder, own: Image) -> None:
     """Give the objects that have been built their `Node.held`. Those of classes are set with their variables."""
-    for key, node in builder.image.table.items():
-        obj, held = builder.built[key], node.held or {}
-        before = own.table[id(obj)].held if id(obj) in own.table else None
-        if not (held or before) or node.kind in ("class", "variables"):
-            continue
-        for name in (before or {}).keys() - held.keys():
+    before = {key: node.held for key, node in own.table.items() if node.held}
+    holders = [
+        (builder.built[key], node)
+        for key, node in builder.image.table.items()
+        if (node.held or id(builder.built[key]) in before) and node.kind not in ("class", "variables")
+    ]
+    for obj, node in in_restore_order(holders):
+        held = node.held or {}
+        for name in before.get(id(obj), {}).keys() - held.keys():
             write_held(obj, node.kind, name, EMPTY)
         for name, child in held.items():
             if (value := builder.value(child)) is not UNREAD:

@@ -1,6 +1,7 @@
 """Hugging Face `datasets`: iterations over streams and tables continue on a replacement."""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
+from keepstep.transparent.snapshot.declared_types import Treatment, declare_types
 
 INTEGRATIONS = (
     Integration(
@@ -8,6 +9,7 @@ INTEGRATIONS = (
         distributions=("datasets",),
         tested=("5.2",),
         purpose="Continues iterations over streams and tables.",
+        declare=lambda: declare_types(Treatment.IMMUTABLE, "datasets.table.Table"),
         adapters=(
             Adapter(
                 module="datasets.iterable_dataset",

@@ -2,6 +2,7 @@
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 from keepstep.transparent.sandbox.native import FILL, READ, WRITE, FileFunction, register_file_functions
+from keepstep.transparent.snapshot.declared_types import Treatment, declare_types
 
 _FILE_FUNCTIONS = {
     "pyarrow": (
@@ -30,9 +31,21 @@ _FILE_FUNCTIONS = {
     ),
     "pyarrow.dataset": (FileFunction("write_dataset", 1, "base_dir", FILL),),
 }
+_IMMUTABLE_TYPES = (
+    "Array",
+    "Buffer",
+    "ChunkedArray",
+    "DataType",
+    "Field",
+    "RecordBatch",
+    "Scalar",
+    "Schema",
+    "Table",
+)
 
 
 def _declare() -> None:
+    declare_types(Treatment.IMMUTABLE, *(f"pyarrow.lib.{name}" for name in _IMMUTABLE_TYPES))
     for module, functions in _FILE_FUNCTIONS.items():
         register_file_functions(module, *functions)
 

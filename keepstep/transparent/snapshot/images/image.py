@@ -14,7 +14,9 @@ from keepstep.transparent.snapshot.stored_names import current_location, current
 
 DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
-VERSION = 2
+#: Version 2, of release 0.3.0, lacks some fields of process-local objects.
+VERSION = 3
+_HELD_SINCE_VERSION_3 = frozenset({"<collectives>", "<position>", "<schedule>", "<trace handler>"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +148,10 @@ def in_version_of(own: Image, image: Image) -> Image:
     """Return `own` as the release that wrote `image` would have captured it, so that the two can be matched."""
     if image.header.version == VERSION:
         return own
+    if image.header.version == 2:
+        return without_roots(
+            replace(own, table={key: _in_version_2(node) for key, node in own.table.items()}), ()
+        )
     local = {node.name for node in image.table.values() if node.kind == "local"}
     table = {}
     for key, node in own.table.items():
@@ -155,6 +161,13 @@ def in_version_of(own: Image, image: Image) -> Image:
             HeapNode("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
         )
     return without_roots(replace(own, table=table), ())
+
+
+def _in_version_2(node: HeapNode) -> HeapNode:
+    if node.kind != "local" or not node.held:
+        return node
+    held = {name: child for name, child in node.held.items() if name not in _HELD_SINCE_VERSION_3}
+    return node._replace(held=held or None)
 
 
 def _with_current_names(node: HeapNode) -> HeapNode:

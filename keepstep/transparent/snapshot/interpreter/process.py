@@ -12,7 +12,7 @@ from keepstep.transparent.script_environment import ScriptEnvironment
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import edges
 from keepstep.transparent.snapshot.interpreter.compiler import CompilerState
-from keepstep.transparent.snapshot.interpreter.settings import NativeSettings
+from keepstep.transparent.snapshot.interpreter.settings import LogLevels, NativeSettings
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.type_rules.cuda_rules import graph_captures
@@ -31,6 +31,7 @@ class ProcessState:
     def __init__(self) -> None:
         self.compiler = CompilerState()
         self._settings: NativeSettings | None = None
+        self._log_levels: LogLevels | None = None
         self._environment: ScriptEnvironment | None = None
 
     def capture(self) -> dict[str, Any]:
@@ -48,6 +49,8 @@ class ProcessState:
         # If a variable holds the context, that must remain the thread's. An asyncio task may hold it for a while too.
         is_held = sys.getrefcount(decimal.getcontext()) > 2
         bookkeeping: dict[str, Any] = {"decimal": decimal.getcontext() if is_held else None}
+        self._log_levels = self._log_levels or LogLevels()
+        bookkeeping["log levels"] = self._log_levels.capture()
         if (legacy := sys.modules.get("numpy.random.mtrand")) is not None:
             state["<numpy.random>"] = legacy._rand
         if (torch := sys.modules.get("torch")) is not None:
@@ -63,10 +66,11 @@ class ProcessState:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Take on a result of `capture`. The generators among it have been restored in place."""
-        assert self._settings is not None
+        assert self._settings is not None and self._log_levels is not None
         values = state["<bookkeeping>"].values if "<bookkeeping>" in state else {}
         if (context := values.get("decimal")) is not None:
             decimal.setcontext(context)
+        self._log_levels.restore(values.get("log levels", {}))
         # Release 0.2.0 stored all of torch's flags, with None for those that it could not read.
         flags = {name: value for name, value in state.get("<torch flags>", {}).items() if value is not None}
         self._settings.restore(state.get("<settings>", flags))

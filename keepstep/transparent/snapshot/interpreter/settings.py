@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import decimal
 import locale
+import logging
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -78,6 +79,30 @@ class NativeSettings:
             value = changes.get(name, self._initial[name])
             if value != _REFUSED and value != _read(setting):
                 setting.write(value)
+
+
+class LogLevels:
+    """The levels that training has given the setup's loggers. Scripts ask for them before they compute diagnostics."""
+
+    def __init__(self) -> None:
+        known = list(logging.root.manager.loggerDict.values())
+        self._loggers = [logging.root, *(logger for logger in known if isinstance(logger, logging.Logger))]
+        self._seen = [logger.level for logger in self._loggers]
+        self._changes: dict[str, int] = {}
+
+    def capture(self) -> dict[str, int]:
+        """Return the levels that have changed at any time, by the logger's name."""
+        if (levels := [logger.level for logger in self._loggers]) != self._seen:
+            rows = zip(self._loggers, self._seen, levels, strict=True)
+            self._changes.update({logger.name: level for logger, seen, level in rows if level != seen})
+            self._seen = levels
+        return dict(self._changes)
+
+    def restore(self, changes: Mapping[str, int]) -> None:
+        """Take on a result of `capture`."""
+        for logger in self._loggers:
+            if logger.name in changes:
+                logger.setLevel(changes[logger.name])
 
 
 def _read(setting: _Setting) -> Any:

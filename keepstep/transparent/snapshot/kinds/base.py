@@ -47,6 +47,13 @@ class Description(NamedTuple):
     omission: str = ""
 
 
+class HeldField(NamedTuple):
+    """A part of an object that its kind does not describe. Both functions use EMPTY for "none"."""
+
+    read: Callable[[Any], Any]
+    write: Callable[[Any, Any], None]
+
+
 def reduced(name: str, function: Callable[..., object], *arguments: object) -> Description:
     """Describe an object that a call builds."""
     return Description("reduced", name, None, [None, None, None, function, *arguments])

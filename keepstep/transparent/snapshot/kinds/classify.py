@@ -9,6 +9,7 @@ import weakref
 from typing import Any
 
 from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.declared_types import Treatment, declare_types, treatment_of
 from keepstep.transparent.snapshot.kinds import (
     accumulators,
     arrays,
@@ -57,7 +58,7 @@ KINDS: dict[str, ObjectKind] = {
     "variables": namespaces.Variables(),
     "weak": native.WeakReferences(),
 }
-_MEMBERS, _FROZEN, _SEALED = native.Members(), native.Pickled(Content.FROZEN), native.Pickled(Content.SEALED)
+_MEMBERS = native.Members()
 _MAPPINGS = mappings.Mappings()
 STAND_INS = namespaces.StandIns()
 _ELSEWHERE = native.Problems(
@@ -81,46 +82,15 @@ _BY_TYPE: dict[Any, str] = {
 }
 
 
-def _names(text: str) -> tuple[str, ...]:
-    """Return prefixes that match the named types, and all types of the named modules."""
-    return tuple(f"{name}." for name in text.split())
-
-
-_VALUES = _names(
-    """builtins.range datetime decimal.Decimal fractions.Fraction numpy.dtype numpy.generic pathlib.PurePath
-    pathlib._local.PurePath re.Pattern torch.device torch.dtype torch.layout torch.memory_format
-    types.GenericAlias types.UnionType typing._Final typing.TypeVar typing.NewType typing.Union
-    annotationlib.ForwardRef tokenizers.AddedToken"""
-)
-_IMMUTABLE = _names(
-    """datasets.table.Table pyarrow.lib.Array pyarrow.lib.Buffer pyarrow.lib.ChunkedArray pyarrow.lib.DataType
-    pyarrow.lib.Field pyarrow.lib.RecordBatch pyarrow.lib.Scalar pyarrow.lib.Schema pyarrow.lib.Table"""
-)
-_MOSTLY_CONSTANT = _names(
-    "pandas._libs.internals.BlockManager pandas.core.internals pandas.Index pandas.core.indexes.base.Index"
-)
-# Python classes that wrap C state, and know how to pickle it.
-_PICKLED = _names("PIL.Image.Image")
-# Machinery that each process builds for itself. What a script can change in it is among the fields in `referents`.
-_PROCESS_LOCAL = _names(
-    """keepstep builtins.PyCapsule builtins.property _abc _json _ctypes.CFuncPtr ctypes.CDLL _contextvars.Token
-    concurrent.futures._base.Executor _multiprocessing multiprocessing.context.BaseContext
-    multiprocessing.pool.Pool multiprocessing.synchronize logging.Handler logging.Manager os._Environ
-    threading.Thread fsspec.spec.AbstractFileSystem tiktoken.core.Encoding triton
-    torch.Event torch.Stream torch._C._CudaEventBase torch._C._CudaStreamBase torch.Future torch._C.Future
-    torch.BufferDict torch.ConcreteModuleType torch.ModuleDict torch.ParameterDict torch.ScriptMethod
-    torch._C._SafeKernelFunction torch.ScriptObject torch.jit.ScriptFunction torch._C._distributed_c10d torch._dynamo torch._functorch
-    torch._guards torch._inductor torch._library torch._ops torch.autograd.profiler torch.fx torch.library
-    torch._C._DispatchModule torch._C._SafeKernelFunction
-    torch.profiler torch.distributed._composable torch.distributed._composable_state
-    torch.distributed.distributed_c10d torch.distributed.fsdp torch.distributed.device_mesh.DeviceMesh"""
-)
-# Despite their module.
-_SCRIPT_STATE = _names("torch.nn.modules.module.Module torch.amp.grad_scaler.GradScaler")
-_IN_ANOTHER_PROCESS = _names(
-    """multiprocessing.connection._ConnectionBase multiprocessing.managers.BaseProxy multiprocessing.queues
-    multiprocessing.pool.ApplyResult multiprocessing.pool.IMapIterator multiprocessing.shared_memory"""
-)
+_BY_TREATMENT: dict[Treatment | None, ObjectKind] = {
+    Treatment.VALUE: KINDS["value"],
+    Treatment.IMMUTABLE: native.Pickled(Content.FROZEN),
+    Treatment.MOSTLY_CONSTANT: native.Pickled(Content.SEALED),
+    Treatment.PICKLED: KINDS["reduced"],
+    Treatment.PICKLED_DATA: KINDS["reduced"],
+    Treatment.PROCESS_LOCAL: KINDS["local"],
+    Treatment.IN_ANOTHER_PROCESS: _ELSEWHERE,
+}
 
 
 @per_class
@@ -151,18 +121,10 @@ def kind_of(cls: Any) -> ObjectKind:
         return _MAPPINGS
     if is_autograd_node(cls):
         return KINDS["accumulator"]
-    if derives_from(*_VALUES):
-        return KINDS["value"]
-    if derives_from(*_IMMUTABLE):
-        return _FROZEN
-    if derives_from(*_MOSTLY_CONSTANT):
-        return _SEALED
-    if derives_from(*_PICKLED) or "ReduceOp" in names[0]:
+    if "ReduceOp" in names[0]:
         return KINDS["reduced"]
-    if derives_from(*_PROCESS_LOCAL) and not derives_from(*_SCRIPT_STATE):
-        return KINDS["local"]
-    if derives_from(*_IN_ANOTHER_PROCESS):
-        return _ELSEWHERE
+    if (declared := _BY_TREATMENT.get(treatment_of(cls))) is not None:
+        return declared
     return KINDS["reduced"] if layout_of(cls) is None else _BOX
 
 
@@ -171,6 +133,16 @@ def kind_for(obj: object) -> ObjectKind:
     cls: Any = type(obj)
     rule = rule_for(cls)
     return KINDS["rule"] if rule is not None and rule.applies(obj) else kind_of(cls)
+
+
+def fall_back_to_pickling(owner: object, part: object) -> bool:
+    """Have the class of `owner` pickled from now on, if that serializes the unreadable `part`. Returns whether it does."""
+    if kind_for(part) is not KINDS["reduced"] or not native.serializes_part(owner, part):
+        return False
+    if kind_for(owner) is _BOX:
+        declare_types(Treatment.PICKLED, type_name(type(owner)))
+        kind_of.cache_clear()  # type: ignore[attr-defined]
+    return kind_for(owner) is KINDS["reduced"]
 
 
 def reduce_record(obj: Any) -> Any:
@@ -195,7 +167,8 @@ def reduce_record(obj: Any) -> Any:
     elif (
         kind in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _MEMBERS)
         or cls is types.BuiltinFunctionType
-        or f"{type_name(cls)}.".startswith(("PIL.", "array."))
+        or treatment_of(cls) is Treatment.PICKLED_DATA
+        or type_name(cls).startswith("array.")
     ):
         return NotImplemented
     raise UnpoolableError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from array import array
 from collections import OrderedDict, deque
 from collections.abc import Sequence
@@ -181,7 +182,9 @@ class Pooled(ObjectKind):
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> ItemPool:
         _, content, step, digests, *detached = node.meta
         if existing is not None and set(detached).issuperset(existing.detached):
-            if restore.image.header.number >= node.born + FULL_CHECKS:
+            # Without a guard, only these checks show that a small pool is cheap enough to check at every step.
+            needs_timing = bool(digests) and math.isinf(existing.cost_s)
+            if restore.image.header.number >= node.born + FULL_CHECKS and not needs_timing:
                 existing.checks = 0  # the captured process has made them
             return existing.detach(detached) if detached else existing
         if not digests:

@@ -65,6 +65,7 @@ _DESCRIPTORS = (property, staticmethod, classmethod)
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 # These have no state but their C fields and their children.
 _SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random.bit_generator.SeedSequence")
+_ANNOTATIONS = ("typing.", "types.", "annotationlib.")
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
 _REDUCER_FIX = "If it has methods that save and load its whole state, register them with copyreg.pickle()."
 
@@ -168,6 +169,31 @@ def _is_bulky(value: object, depth: int = 0) -> bool:
     return type(value) is tuple and depth < 3 and any(_is_bulky(item, depth + 1) for item in value[:16])
 
 
+def serializes_part(owner: Any, part: object) -> bool:
+    """Return whether `owner` is a library's thin wrapper around the native `part`, and pickles that as bytes.
+
+    Pickling alone proves nothing: a client drops its connection, and a simulator keeps only its constructor's arguments.
+    """
+    attributes = list(namespace_of(owner).values())
+    if is_user_class(type(owner)) or [id(value) for value in attributes if not is_inline(value)] != [
+        id(part)
+    ]:
+        return False
+    try:
+        _, arguments, state = (*_reduce(owner), None)[:3]
+    except Exception:  # the part stays a problem
+        return False
+    stored = [*arguments, state, *(gc.get_referents(state) if type(state) in (tuple, dict) else ())]
+    return any(type(value) is bytes and id(value) not in map(id, attributes) for value in stored)
+
+
+def _kept_unread(obj: object, error: Exception) -> Description:
+    """Describe an object in whose place a replacement keeps its own, although that may differ."""
+    return process_local(obj)._replace(
+        omission=f"this {type_name(type(obj))} cannot be read ({type(error).__name__})"
+    )
+
+
 def _importable(obj: Any, name: str | None = None) -> Description | None:
     """Describe a function or constant of an extension module by its name, if that leads to it."""
     cls = type(obj)
@@ -219,8 +245,11 @@ class Reduced(ObjectKind):
         try:
             parts = _reduce(obj)
         except Exception as error:
-            if callable(obj) and name.startswith("builtins."):  # a function of an extension module
-                return process_local(obj, getattr(obj, "__name__", ""))
+            if callable(obj) and name.startswith("builtins."):
+                # A function of an extension module has a name. Any other callable may have state.
+                return (
+                    process_local(obj, obj.__name__) if hasattr(obj, "__name__") else _kept_unread(obj, error)
+                )
             raise UncopyableError(
                 f"the state of this {name} cannot be read ({error})", f"{_UNREADABLE_FIX} {_REDUCER_FIX}"
             ) from None
@@ -299,8 +328,10 @@ class PickledValues(ObjectKind):
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         try:
             return Description("value", type_name(type(obj)), dumps(obj), validity=Validity.PINNED)
-        except Exception:  # it is constant all the same
-            return process_local(obj)
+        except Exception as error:
+            # The value is constant, but the script may have assigned another one since its setup.
+            is_annotation = any(type_name(base).startswith(_ANNOTATIONS) for base in type(obj).__mro__)
+            return process_local(obj) if is_annotation else _kept_unread(obj, error)
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         value = loads(node.meta)

@@ -26,12 +26,13 @@ from types import (
     ModuleType,
     WrapperDescriptorType,
 )
-from typing import Any, NamedTuple
+from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
-from keepstep.transparent.snapshot.kinds.base import Description, Validity
+from keepstep.transparent.snapshot.kinds.base import Description, HeldField, Validity
+from keepstep.transparent.snapshot.kinds.torch_fields import torch_fields
 from keepstep.transparent.snapshot.layout import read_slot
 from keepstep.transparent.snapshot.modules import (
     is_user_class,
@@ -140,18 +141,8 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         "_spec": "the description has a distributed tensor's mesh and placements",
         "torch.autograd.graph.Node": "the description has the shape and the saved tensors of a pending graph",
     },
-    "h5py._hl.base.HLObject": {REST: "handles and caches of a file that is only read"},
-    "matplotlib.backends.backend_agg.RendererAgg": {REST: _REBUILT},
-    "tokenizers.Tokenizer": {REST: "the replacement has built the same tokenizer"},
 }
 
-# These decide which gradients FSDP reduces, and how it scales them.
-_FSDP_SETTINGS = (
-    "reduce_grads",
-    "all_reduce_grads",
-    "gradient_divide_factor",
-    "force_sum_reduction_for_comms",
-)
 _MAX_COUNTED_REFERENTS = 32
 _MAX_DEPTH = 4
 _WRAPPERS = (tuple, list, dict, itertools.chain, type(iter(())))  # as pickling puts around an object's parts
@@ -161,30 +152,23 @@ _PARTIAL_KINDS = frozenset({"accumulator", "array", "local", "reduced", "rule", 
 _CHECKED_KINDS = frozenset({"accumulator", "array", "generator", "reduced", "rule", "tensor", "weak"})
 
 
-class _Field(NamedTuple):
-    """A part of an object that is not in its attribute dict. Both functions use EMPTY for "none"."""
-
-    read: Callable[[Any], Any]
-    write: Callable[[Any, Any], None]
-
-
-def _optional(descriptor: Any) -> _Field:
+def _optional(descriptor: Any) -> HeldField:
     """Return a field that a descriptor gives access to, and that is None by default."""
-    return _Field(
+    return HeldField(
         lambda obj: EMPTY if (value := descriptor.__get__(obj)) is None else value,
         lambda obj, value: descriptor.__set__(obj, None if value is EMPTY else value),
     )
 
 
-def _slot(descriptor: Any) -> _Field:
-    return _Field(
+def _slot(descriptor: Any) -> HeldField:
+    return HeldField(
         functools.partial(read_slot, descriptor),
         lambda obj, value: descriptor.__delete__(obj) if value is EMPTY else descriptor.__set__(obj, value),
     )
 
 
-def _hidden_item(index: int) -> _Field:
-    return _Field(
+def _hidden_item(index: int) -> HeldField:
+    return HeldField(
         lambda obj: cpython.read_tuple_item(obj, index),
         lambda obj, value: cpython.write_tuple_item(obj, index, value),
     )
@@ -215,37 +199,21 @@ def _read_event(event: Any) -> bool:
     return event._flag._semlock._get_value() > 0  # `is_set` would wait for a lock that other processes share
 
 
-def _fsdp_setting(name: str) -> _Field:
-    """Return a field of FSDP's state that `FSDPModule` has a setter for. The groups of one state share the value."""
-
-    def groups(state: Any) -> list[Any]:
-        attributes = namespace_of(state)
-        return attributes.get("_fsdp_param_groups") or list(
-            filter(None, [attributes.get("_fsdp_param_group")])
-        )
-
-    def write(state: Any, value: Any) -> None:
-        for group in groups(state) if value is not EMPTY else ():
-            setattr(group, name, value)
-
-    return _Field(lambda state: next((getattr(group, name, EMPTY) for group in groups(state)), EMPTY), write)
-
-
 def has_hidden_items(cls: type) -> bool:
     """Return whether `cls` is a tuple that has more fields than items, like `os.stat_result`."""
     counts = namespace_of(cls)
     return cpython.is_struct_sequence(cls) and counts["n_fields"] > counts["n_sequence_fields"]
 
 
-def _native_fields(base: type) -> dict[str, _Field]:
+def _native_fields(base: type) -> dict[str, HeldField]:
     """Return the fields that a class defines in C, and that neither pickling nor a kind describes."""
     variables = namespace_of(base)
     if base is contextvars.ContextVar:
-        return {"default": _Field(cpython.read_context_default, cpython.write_context_default)}
+        return {"default": HeldField(cpython.read_context_default, cpython.write_context_default)}
     if base is contextvars.Token:
-        return {"old_value": _Field(cpython.read_token, cpython.write_token)}
+        return {"old_value": HeldField(cpython.read_token, cpython.write_token)}
     if base is mmap.mmap:
-        return {"position": _Field(lambda obj: EMPTY if obj.closed else obj.tell(), mmap.mmap.seek)}
+        return {"position": HeldField(lambda obj: EMPTY if obj.closed else obj.tell(), mmap.mmap.seek)}
     if base is BaseException:
         return {name: _optional(variables[name]) for name in ("__cause__", "__context__")}
     if base is AttributeError:
@@ -256,17 +224,17 @@ def _native_fields(base: type) -> dict[str, _Field]:
         hooks: Any = _optional(variables["_post_accumulate_grad_hooks"])
         gradient: Any = (_read_retained_gradient, _write_retained_gradient)
         return {
-            "_post_accumulate_grad_hooks": _Field(*map(_without_overrides, hooks)),
-            "grad": _Field(*map(_without_overrides, gradient)),
+            "_post_accumulate_grad_hooks": HeldField(*map(_without_overrides, hooks)),
+            "grad": HeldField(*map(_without_overrides, gradient)),
         }
     if type_name(base) == "multiprocessing.synchronize.Event":
-        return {"is_set": _Field(_read_event, lambda event, is_set: event.set() if is_set else event.clear())}
-    if type_name(base).startswith("torch.distributed.fsdp.") and base.__name__ == "FSDPState":
-        return {name: _fsdp_setting(name) for name in _FSDP_SETTINGS}
+        return {
+            "is_set": HeldField(_read_event, lambda event, is_set: event.set() if is_set else event.clear())
+        }
     if has_hidden_items(base):
         hidden = range(variables["n_sequence_fields"], variables["n_fields"])
         return {f"<field {index}>": _hidden_item(index) for index in hidden}
-    return {}
+    return torch_fields(base)
 
 
 @per_class
@@ -316,7 +284,7 @@ class _Plan:
         left_out: The keys of the entries in `LEFT_OUT` that apply.
     """
 
-    fields: dict[str, _Field]
+    fields: dict[str, HeldField]
     has_attributes: bool
     only: frozenset[str] | None
     skipped: frozenset[str]

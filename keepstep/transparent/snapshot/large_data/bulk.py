@@ -168,12 +168,15 @@ class Bulk:
         if not self.holds(obj) or key in self.exact:
             # The digests of a rank's setup data are in stored checkpoints, so its pickles must stay as they are.
             is_setup_data = self.in_setup and self.reducer is not None
-            pool = self._encode(ItemPool(content, [obj if is_setup_data else _compacted(obj)], 1))
+            pool = ItemPool(content, [obj if is_setup_data else _compacted(obj)], 1)
+            if content is Content.SEALED and self.reducer is None:
+                self.exact.add(key)
+            if key in self.exact:
+                pool.forgo_guards()
+            self._encode(pool)
             pool.items[0] = obj
             pool.checks = FULL_CHECKS
             self.tracked[key] = Tracked([Column(pool.items, pool)])
-            if content is Content.SEALED and self.reducer is None:
-                self.exact.add(key)
         return self.tracked[key].columns[0].pool
 
     def holds(self, obj: object) -> bool:

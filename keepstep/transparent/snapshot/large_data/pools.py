@@ -17,6 +17,7 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.pages import DATA
+from keepstep.transparent.snapshot.large_data.array_guards import MIN_GUARDED_BYTES, ArrayGuard
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard, UnguardableError
 
 #: Returns what `reducer_override` would, or raises UnpoolableError.
@@ -130,8 +131,8 @@ class ItemPool:
         self.detached: tuple[int, ...] = ()
         self.is_checked = True
         self.cost_s = float("inf")
-        self._guard: RecordGuard | None = None
-        self._guards_left = _MAX_GUARDS if content is Content.RECORDS else 0
+        self._guard: RecordGuard | ArrayGuard | None = None
+        self._guards_left = _MAX_GUARDS if content in (Content.RECORDS, Content.SEALED) else 0
         self._reducer = reducer
         self._baseline: list[PickledChunk] = []
         self._index: dict[int, int] | None = None
@@ -195,13 +196,24 @@ class ItemPool:
     def _renew_guard(self) -> None:
         """Guard the items as they are now, which must be as they were serialized."""
         left, self._guard, self._guards_left = self._guards_left, None, 0
-        if left and self._reducer is not None:
+        if left:
             with contextlib.suppress(UnguardableError):
-                items = list(self.items)
-                for position in self.detached_positions():
-                    items[position] = None
-                self._guard = RecordGuard(items, self._reducer)
+                self._guard = self._new_guard()
                 self.cost_s, self._guards_left = self._guard.cost_s, left - 1
+
+    def _new_guard(self) -> RecordGuard | ArrayGuard:
+        if self.content is Content.SEALED and self.size >= MIN_GUARDED_BYTES:
+            return ArrayGuard(self.items[0])
+        if self._reducer is None:
+            raise UnguardableError
+        items = list(self.items)
+        for position in self.detached_positions():
+            items[position] = None
+        return RecordGuard(items, self._reducer)
+
+    def forgo_guards(self) -> None:
+        """Save the cost of a guard, for a pool that is never checked. Call it before `encode`."""
+        self._guards_left = 0
 
     def changed_chunks(self) -> list[int]:
         """Return the chunks that have changed, up to one more than can be detached.

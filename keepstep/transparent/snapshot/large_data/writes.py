@@ -15,12 +15,13 @@ from itertools import chain, compress, repeat
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import type_name
 
 _WORD = 8
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
-_OPAQUE = ("PIL.", "array.", "builtins.bytearray", "collections.deque")
+_OPAQUE = ("array.", "builtins.bytearray", "collections.deque")
 _ARRAY_SHAPE = 32  # in PyArrayObject, whose layout is part of NumPy's ABI
 _ARRAY_FIELDS = (16, _ARRAY_SHAPE, 56)  # the addresses of its data, shape and dtype
 _BLOCK_ITEMS = 1024
@@ -124,7 +125,7 @@ class RecordGuard:
         if cls is tuple or cls is frozenset:
             return gc.get_referents(*objects)
         names = [type_name(base) for base in cls.__mro__]
-        if any(name.startswith(_OPAQUE) for name in names):
+        if treatment_of(cls) is Treatment.PICKLED_DATA or any(name.startswith(_OPAQUE) for name in names):
             raise UnguardableError
         self._kept += objects
         if "torch.Tensor" in names:

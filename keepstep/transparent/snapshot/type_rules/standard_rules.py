@@ -21,7 +21,6 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot import library_rules
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
@@ -295,29 +294,6 @@ class _Futures(_Unfinished):
         vars(obj).update(state)
 
 
-class _FastTokenizers(SnapshotRule):
-    """The vocabulary is constant and slow to read, but each call may change the padding and truncation."""
-
-    needs_existing = True
-
-    def capture(self, obj: Any) -> object:
-        options = [
-            None if one is None else tuple(sorted(one.items())) for one in (obj.padding, obj.truncation)
-        ]
-        return *options, obj.encode_special_tokens, obj.get_vocab_size(with_added_tokens=False)
-
-    def restore(self, obj: Any, state: Any) -> None:
-        padding, truncation, obj.encode_special_tokens, size = state
-        if obj.get_vocab_size(with_added_tokens=False) != size:
-            raise ValueError("the script's start-up has built another vocabulary")
-        obj.no_padding()
-        obj.no_truncation()
-        if padding is not None:
-            obj.enable_padding(**dict(padding))
-        if truncation is not None:
-            obj.enable_truncation(**dict(truncation))
-
-
 class _TorchFutures(SnapshotRule):
     """A completed future, such as that of the last step's asynchronous collective."""
 
@@ -371,9 +347,8 @@ class _ScriptModules(SnapshotRule):
 
 
 def register() -> None:
-    """Register the built-in rules. Those for libraries go by name, so that nothing is imported."""
+    """Register the built-in rules. Those for torch go by name, so that nothing is imported."""
     files.register()
-    library_rules.register()
     cuda_rules.register()
     rules: dict[Any, SnapshotRule] = {
         _random.Random: _PythonGenerators(),
@@ -400,7 +375,6 @@ def register() -> None:
         "multiprocessing.process.BaseProcess": _Unfinished(
             lambda process: getattr(process.get("_popen"), "returncode", 0) is not None
         ),
-        "tokenizers.Tokenizer": _FastTokenizers(),
         **dict.fromkeys(("torch.Future", "torch._C.Future"), _TorchFutures()),
         "torch.ScriptModule": _ScriptModules(),
     }

@@ -9,6 +9,7 @@ import torch
 
 from keepstep.transparent.census import inventory, service
 from keepstep.transparent.census.service import Census
+from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.modules import UserModules
 from tests.unit.transparent.snapshot.driver import InlineStorages
@@ -18,6 +19,7 @@ class Rank:
     """Passes commit points in a process whose only modules are the test's libraries."""
 
     def __init__(self, monkeypatch):
+        catalog.declare()
         self._monkeypatch = monkeypatch
         self._modules = {}
         monkeypatch.setattr(inventory, "sys", types.SimpleNamespace(modules=self._modules))
@@ -88,6 +90,11 @@ STATEFUL = {
     "numpy legacy generator": ("import numpy; state = numpy.random.RandomState(0)", "state.rand()"),
     "torch generator": ("import torch; state = torch.Generator()", "torch.rand(1, generator=state)"),
     "tensor": ("import torch; state = torch.zeros(3)", "state.data[1] = 1"),
+    "tensor subclass": (
+        "import torch\nclass T(torch.Tensor): pass\nstate = torch.zeros(3).as_subclass(T)",
+        "state.data[1] = 1",
+    ),
+    "seed sequence": ("import numpy; state = numpy.random.SeedSequence(0)", "state.spawn(1)"),
     "array": ("import numpy; state = numpy.zeros(3)", "state[1] = 1"),
 }
 
@@ -368,3 +375,32 @@ def test_prepared_baseline_ignores_the_warm_up_and_watches_what_it_built(rank):
     library.rebound.append(1)
     rank.commit()
     assert rank.adopted == {"built", "rebound"}
+
+
+@pytest.mark.parametrize(
+    ("base", "change"),
+    [("set", "add(1)"), ("list", "append(1)"), ("dict", "update(a=1)"), ("deque", "append(1)")],
+)
+def test_change_in_a_subclass_of_a_container_is_found_in_its_step(rank, base, change):
+    library = rank.install(f"from collections import deque\nclass Cache({base}): pass\nstate = Cache()")
+    rank.commit(8)
+    exec(f"state.{change}", vars(library))
+    rank.commit()
+    assert rank.adopted == {"state"} and rank.census.scan(rank.step - 1) == []
+
+
+def test_shown_warnings_of_lightning_are_exempt(rank):
+    library = rank.install(
+        "from lightning_utilities.core.rank_zero import WarningCache\nshown = WarningCache()"
+    )
+    rank.commit()
+    library.shown.add("once")
+    rank.commit()
+    assert rank.census.passed and not rank.adopted
+
+
+def test_object_that_cannot_be_probed_does_not_count_as_unchanged(rank, monkeypatch):
+    monkeypatch.setattr("keepstep.transparent.census.objects._probe_array", lambda values: 1 / 0)
+    rank.install("import numpy; state = numpy.zeros(3)")
+    rank.commit(2)
+    assert rank.adopted == {"state"}

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, IterableDataset, get_worker_info
 
+from keepstep.transparent.snapshot.rules import rule_for
+
 SIZE = 400
 calls = 0
 scale = 1
@@ -55,6 +57,11 @@ class Picklable(Dataset):
     def __getitem__(self, index):
         self.count += 1
         return self.values[index : index + 1] + noise() + self.own.random() + self.count // 170
+
+
+class AsksForRule(Picklable):
+    def __getitem__(self, index):
+        return rule_for(type("Tokenizer", (), {"__module__": "tokenizers"})) is not None
 
 
 def seed_worker(number):

@@ -83,6 +83,14 @@ def test_spawned_workers_continue():
     assert actual == read(spawned, epochs=1)[0]
 
 
+def test_spawned_workers_have_the_rules_of_the_integrations():
+    with patched():
+        loader = torch.utils.data.DataLoader(
+            samples.AsksForRule(), num_workers=1, multiprocessing_context="forkserver"
+        )
+        assert next(iter(loader)).all()
+
+
 @pytest.mark.parametrize("kind", [samples.Augmented, samples.Resumable])
 def test_stateful_loader_continues_and_reports_the_same_state(kind):
     from torchdata.stateful_dataloader import StatefulDataLoader

@@ -17,6 +17,7 @@ import types
 from pathlib import Path
 
 from keepstep.transparent import cpython
+from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import Heap, decode
 
 
@@ -86,6 +87,7 @@ class Driver:
 
 def main():
     assert cpython.self_test() == ""
+    catalog.declare()
     mode, script, folder = sys.argv[1:]
     driver = Driver(mode, folder)
     builtins.commit, builtins.report, builtins.heap = driver.commit, driver.report, driver.heap

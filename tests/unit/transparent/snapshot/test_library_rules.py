@@ -84,3 +84,48 @@ def test_arrays_with_arbitrary_strides_and_addresses_are_restored(tmp_path):
         report([one.tolist() for one in (gathered, selected, boxes)])
     """
     assert_restorable(write_script(tmp_path, script), tmp_path)
+
+
+FRAME = """
+        import numpy as np, pandas as pd
+        def build(rows=40_000):
+            words = [f"word {row}" for row in range(rows)]
+            return pd.DataFrame({
+                "count": np.arange(rows), "value": np.linspace(0, 1, rows), "text": words,
+                "object": pd.Series(words, dtype=object), "group": pd.Categorical(["a", "b"] * (rows // 2)),
+                "time": pd.date_range("2020", periods=rows, freq="h"), "optional": pd.array(range(rows), "Int64"),
+            })
+"""
+
+
+def test_large_data_frames_are_checked_at_every_step(tmp_path):
+    script = """
+        frames, seen = [build(), build().set_index(["group", "time"])], []
+        for step in range(7):
+            if step == 5:
+                frames[0].loc[31_000, "count"] = -1
+            seen += [int(frame.iloc[31_000]["count"]) for frame in frames]
+            commit()
+            assert not heap.image().header.unchecked, step
+        report(seen)
+    """
+    assert_restorable(write_script(tmp_path, FRAME + script), tmp_path)
+
+
+def test_guard_of_a_data_frame_sees_every_write_and_no_read(tmp_path):
+    script = """
+        from keepstep.transparent.snapshot.large_data.array_guards import ArrayGuard
+        writes = [f"frame.iloc[7, {column}] = frame.iloc[8, {column}]" for column in range(7)]
+        writes += ["frame['new'] = 1", "del frame['text']", "frame.index += 1", "frame.columns = list('abcdefg')"]
+        wrong = []
+        for write in writes:
+            frame = build(100)
+            guard = ArrayGuard(frame._mgr)
+            frame.iloc[3], frame["text"].str.len(), frame.groupby("group")["value"].mean(), repr(frame)
+            early, manager = guard.has_fired(), frame._mgr
+            exec(write)
+            if early or not (guard.has_fired() or frame._mgr is not manager):
+                wrong.append((write, early))
+        report(wrong)
+    """
+    assert record(write_script(tmp_path, FRAME + script), tmp_path)["outcome"] == "[]"

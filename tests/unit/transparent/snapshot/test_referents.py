@@ -1,6 +1,7 @@
 """What an object refers to is captured, or is named as an omission."""
 
 import contextvars
+import datetime
 import hashlib
 import logging
 
@@ -160,3 +161,11 @@ def test_operators_in_a_set_are_restored_by_name():
     assert not (snapshot.omissions or snapshot.problems or snapshot.native)
     heap.capture((), [set()])
     assert heap.restore(decode(snapshot.pages), ()) == [operators]
+
+
+def test_value_that_cannot_be_pickled_is_an_omission():
+    class Zone(datetime.tzinfo):
+        pass
+
+    (omission,) = new_heap().capture((), [datetime.time(tzinfo=Zone())]).omissions
+    assert "this datetime.time cannot be read" in omission

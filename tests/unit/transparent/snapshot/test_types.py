@@ -56,6 +56,6 @@ def test_every_kind_and_rule_captures_or_lists_all_that_its_objects_refer_to(tmp
     built_in = [
         cls for cls in map(type, rules._rules.values()) if cls.__module__.startswith(rules.__package__)
     ]
-    # See test_library_rules.py and tests/cuda/test_transparent.py for these.
-    built_in = [cls for cls in built_in if not cls.__module__.endswith(("library_rules", "cuda_rules"))]
+    # See tests/cuda/test_transparent.py for these.
+    built_in = [cls for cls in built_in if not cls.__module__.endswith("cuda_rules")]
     assert {*KINDS, *(cls.__name__ for cls in built_in)} - set(described) <= WITHOUT_SPECIMEN

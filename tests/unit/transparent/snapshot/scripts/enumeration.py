@@ -14,6 +14,7 @@ import sys
 import warnings
 from pathlib import Path
 
+from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import Heap, decode
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.referents import unaccounted
@@ -23,6 +24,7 @@ from tests.unit.transparent.snapshot import specimens
 from tests.unit.transparent.snapshot.driver import InlineStorages
 
 faulthandler.enable()
+catalog.declare()
 warnings.simplefilter("ignore")
 *lists, folder = sys.argv[1:]
 os.chdir(folder)

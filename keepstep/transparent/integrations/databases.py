@@ -1,20 +1,23 @@
-"""Rules for native objects of libraries that scripts read their data with, or plot with."""
+"""HDF5 and LMDB: a replacement opens read-only databases again."""
 
 from __future__ import annotations
 
 import io
 import sys
-import weakref
 from typing import Any
 
+from keepstep.patching.declarations import Integration
+from keepstep.transparent.sandbox.native import READ, FileFunction, register_file_functions
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _READ_ONLY_FIX = "Open it read-only, or close it before optimizer.step()."
 
 
 class _Hdf5Objects(SnapshotRule):
     """A file, group or dataset of h5py. Its state is the file's path and its own, or None if it is closed."""
+
+    why_rest_is_left_out = "handles and caches of a file that is only read"
 
     def capture(self, obj: Any) -> object:
         if not obj.id.valid:
@@ -63,25 +66,6 @@ class _LmdbEnvironments(SnapshotRule):
         return cls(state[0], **dict(state[1]))
 
 
-class _FigureRenderers(SnapshotRule):
-    """The pixels of a Matplotlib figure that has been drawn."""
-
-    def __init__(self) -> None:
-        self._pixels: weakref.WeakKeyDictionary[Any, bytes] = weakref.WeakKeyDictionary()
-
-    def capture(self, obj: Any) -> object:
-        pixels = obj.buffer_rgba().tobytes()
-        if self._pixels.get(obj) != pixels:  # the object of the last capture needs no new page
-            self._pixels[obj] = pixels
-        return obj.width, obj.height, obj.dpi, self._pixels[obj]
-
-    def create(self, cls: type, state: Any, existing: Any) -> object:
-        return cls(*state[:3])
-
-    def restore(self, obj: Any, state: Any) -> None:
-        obj.buffer_rgba().cast("B")[:] = state[3]
-
-
 def _has_state(rule: SnapshotRule, obj: Any, state: Any) -> bool:
     try:
         return rule.capture(obj) == state
@@ -89,9 +73,24 @@ def _has_state(rule: SnapshotRule, obj: Any, state: Any) -> bool:
         return False
 
 
-def register() -> None:
-    """Register the rules by name, so that nothing is imported."""
+def _declare_h5py() -> None:
+    register_file_functions("h5py", FileFunction("File.__init__", 1, "name", READ, "mode"))
     register_rule("h5py._hl.base.HLObject", _Hdf5Objects())
-    register_rule("builtins.Environment", _LmdbEnvironments())
-    register_rule("matplotlib.backends.backend_agg.RendererAgg", _FigureRenderers())
-    register_rule("sentencepiece.SentencePieceProcessor", KeepOwn())  # a model that is loaded once
+
+
+INTEGRATIONS = (
+    Integration(
+        name="h5py",
+        distributions=("h5py",),
+        tested=("3.16",),
+        purpose="Opens read-only files again, and keeps warm-ups and drills from writing files.",
+        declare=_declare_h5py,
+    ),
+    Integration(
+        name="LMDB",
+        distributions=("lmdb",),
+        tested=("3.0",),
+        purpose="Opens read-only databases again.",
+        declare=lambda: register_rule("builtins.Environment", _LmdbEnvironments()),
+    ),
+)
