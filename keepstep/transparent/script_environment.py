@@ -91,12 +91,17 @@ class ScriptEnvironment:
         return self._setup.encoded, self._training.encoded
 
     def restore(self, setup: str | None, training: str | None) -> None:
-        """Take on a result of `capture`. A part is None if the snapshot lacks it.
+        """Right after a capture, take on another's result. A part is None if the snapshot lacks it.
 
         Raises:
             OSError: If the working directory can neither be entered nor created.
         """
         from_setup = self._valid_here(setup)
+        # A variable that was only set for the warm-up has been reset by now, and must not come back.
+        reset = self._training.by_name.keys() - {_DIRECTORY}
+        kept = {name: found for name, found in self._setup.by_name.items() if name not in reset}
+        self._setup = _Assignments()
+        self._setup.update(kept)
         self._training = _Assignments()
         self._training.update(self._valid_here(training))
         # If the rank's directory was on the lost node's disk, this setup's own has the files that the script expects.

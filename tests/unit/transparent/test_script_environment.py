@@ -81,3 +81,12 @@ def test_released_snapshot_continues_in_the_new_setups_directory(start, tmp_path
     resumed.restore_released({b"PHASE": b"2"}, None)
     assert (os.environ["PHASE"], os.getcwd()) == ("2", str(tmp_path / "job/new"))
     assert "PHASE" in resumed.capture()[1]
+
+
+def test_variable_that_was_only_set_for_the_warm_up_stays_unset(start):
+    state = start().capture()
+    replacement = start(setup={"TRACKER_MODE": "disabled"})
+    del os.environ["TRACKER_MODE"]
+    replacement.capture()
+    replacement.restore(*state)
+    assert "TRACKER_MODE" not in os.environ and replacement.capture() == state
