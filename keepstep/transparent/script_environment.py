@@ -11,12 +11,13 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from keepstep.inputs.placement_variables import PLACEMENT_NAME
 from keepstep.inputs.secret_values import conceal, is_secret_name
+from keepstep.patching.patches import Patches
 
 # These are treated like variables. No real one has "=" in its name.
 _DIRECTORY = "=directory"
@@ -26,6 +27,7 @@ _PROCESS_RESOURCE = re.compile(r".*_(SERVICE|PID|FD)|.*CACHE.*")
 # A long random word under such a name identifies a run, and is no key.
 _RUN_NAME = re.compile(r"(.*_)?(ID|UUID|NAME|DIR|DIRECTORY|FOLDER|PATH|FILE)")
 _MIN_SOURCE_CHARS = 4  # a shorter value occurs within others by chance
+_WORKER_VARIABLE = "KEEPSTEP_PAGE"  # differs for every worker of every job
 
 _launch_variables: dict[str, str] | None = None
 
@@ -34,6 +36,25 @@ def note_launch() -> None:
     """Note the environment that the launcher has set. Call it before the script's first line."""
     global _launch_variables
     _launch_variables = _decoded(_raw_variables()) | {_DIRECTORY: os.getcwd()}
+
+
+def keep_own_placement() -> None:
+    """Keep this worker's identity, node and devices when the script puts back a copy of the whole environment.
+
+    `mock.patch.dict` and PyTorch-Ignite do that. After a restore, the copy is that of an earlier worker, or one that
+    a library took while this spare had no rank. Call this before the restore, once the rank variables are final.
+    """
+    own = {
+        name: value for name, value in _decoded(_raw_variables()).items() if PLACEMENT_NAME.fullmatch(name)
+    }
+
+    def update(original: Callable[..., None], environment: object, other: Any = (), /, **more: str) -> None:
+        is_whole_copy = isinstance(other, dict) and _WORKER_VARIABLE in other
+        if is_whole_copy and any(other.get(name) != own.get(name) for name in (_WORKER_VARIABLE, "RANK")):
+            other = {name: value for name, value in other.items() if not name.startswith("KEEPSTEP_")} | own
+        original(environment, other, **more)
+
+    Patches().method(os._Environ, "update", update)
 
 
 class _Assignment(NamedTuple):

@@ -14,7 +14,7 @@ from keepstep.core.events import CensusTaken, LimitsNoticed, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import compiler_loading, notices, sandbox
+from keepstep.transparent import compiler_loading, notices, sandbox, script_environment
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import start
@@ -109,6 +109,7 @@ class TransparentWorker:
         )
         self._replacement: Replacement | Resumption | None = None
         if stored is not None or not fresh:
+            script_environment.keep_own_placement()
             session.warming_up = True
             session.groups.set_state(warming_up=True)
         if stored is not None:

@@ -64,3 +64,7 @@ def test_resumed_job_continues_in_the_directory_of_its_first_setup(tmp_path):
 def test_profiler_continues_its_schedule(tmp_path):
     plan = [Drills(), Kill(15), Kill(26, ranks=(0,))]
     check(tmp_path, JobDescription("profiled.py", volatile=["trace-*"]), plan)
+
+
+def test_replacement_stays_itself_when_the_script_puts_back_a_copy_of_the_environment(tmp_path):
+    check(tmp_path, JobDescription("environment_copy.py"), [Kill(4)])
