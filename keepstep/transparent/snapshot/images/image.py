@@ -175,7 +175,11 @@ def _with_current_names(node: HeapNode) -> HeapNode:
     if (name := current_name(node.name)) == node.name:
         return node
     meta = current_location(*node.meta) if node.kind in ("class", "named") else node.meta
-    return node._replace(name=name, meta=meta)
+    # An owning global is in the module of its class. If the class has moved without it, the object is built anew.
+    owner = None
+    if node.owning_global is not None and name.startswith(f"{current_name(node.owning_global[0])}."):
+        owner = (current_name(node.owning_global[0]), node.owning_global[1])
+    return node._replace(name=name, meta=meta, owning_global=owner)
 
 
 def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
