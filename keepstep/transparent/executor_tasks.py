@@ -27,8 +27,8 @@ FREE_WAIT_S = 0.005  # at each commit point, for a short task that was submitted
 MAX_FUTILE_WAITS = 2
 
 _SUBMITTING_MODULES = ("concurrent.futures.", "keepstep.patching.", __name__)
-# These know themselves how to recover their tasks, or report that they cannot.
-_UNTRACKED_MODULES = ("keepstep.", "torch.distributed.checkpoint.")
+#: These know themselves how to recover their tasks, or report that they cannot.
+untracked_modules = ["keepstep.", "torch.distributed.checkpoint."]
 
 _LATE_WRITES = (
     "a task that {site} submits to a thread pool writes files and outlasts optimizer.step(), so a failure can lose "
@@ -168,7 +168,7 @@ def _submitting_line() -> str | None:
     for frame, line in traceback.walk_stack(sys._getframe()):
         module = str(frame.f_globals.get("__name__"))
         if not module.startswith(_SUBMITTING_MODULES):
-            is_tracked = frame.f_code in tracked_functions or not module.startswith(_UNTRACKED_MODULES)
+            is_tracked = frame.f_code in tracked_functions or not module.startswith(tuple(untracked_modules))
             return f"{os.path.basename(frame.f_code.co_filename)}:{line}" if is_tracked else None
     return None
 
