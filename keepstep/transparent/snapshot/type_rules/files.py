@@ -160,7 +160,9 @@ class _TextFiles(SnapshotRule):
         return obj.buffer, options, ahead, getattr(obj, "mode", None), _cookie(obj) if ahead else None
 
     def omission(self, obj: Any) -> str:
-        has_unread_input = obj is sys.__stdin__ and not obj.closed and cpython.read_ahead(obj)[0]
+        has_unread_input = (
+            _standard_stream(obj) == "__stdin__" and not obj.closed and cpython.read_ahead(obj)[0]
+        )
         return "what it has read ahead from the standard input is not captured" if has_unread_input else ""
 
     def create(self, cls: type, state: Any, existing: Any) -> object:

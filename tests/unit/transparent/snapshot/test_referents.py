@@ -3,6 +3,7 @@
 import contextvars
 import datetime
 import hashlib
+import io
 import logging
 
 import pytest
@@ -169,3 +170,11 @@ def test_value_that_cannot_be_pickled_is_an_omission():
 
     (omission,) = new_heap().capture((), [datetime.time(tzinfo=Zone())]).omissions
     assert "this datetime.time cannot be read" in omission
+
+
+def test_input_that_was_read_ahead_is_an_omission(monkeypatch):
+    lines = io.TextIOWrapper(io.BytesIO(b"first\nsecond\n"), "utf-8")
+    monkeypatch.setattr("sys.__stdin__", lines)
+    assert not new_heap().capture((), [lines]).omissions
+    next(lines)
+    assert "standard input" in new_heap().capture((), [lines]).omissions[0]
