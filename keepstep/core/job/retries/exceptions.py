@@ -12,10 +12,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.actions import RefuseRetry
-from keepstep.core.events import ExceptionRaised
+from keepstep.core.events import ExceptionRaised, RestoreFailed
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published
-from keepstep.core.job.restoring import can_replace, can_restore, is_warming_up, reserve_own_slot
+from keepstep.core.job.restoring import (
+    can_replace,
+    can_restore,
+    is_warming_up,
+    reserve_own_slot,
+    restore_failed,
+)
 from keepstep.core.state.incident import EXCEPTION, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState, PendingExit
 
@@ -59,10 +65,51 @@ def advance_retries(state: JobState, now_s: float) -> None:
     ]
     retries.pending = {}
     retries.decide_s = None
-    if errors and is_training and not _ends_retry(state, errors, now_s) and _may_retry(state, errors, now_s):
+    if errors and is_training and _are_from_repetition(state, errors):
+        has_recurred = any(_was_retried(state, error) for error in errors)
+        if has_recurred or not _may_retry(state, errors, now_s):
+            _fail_recovery(state, errors, now_s)
+        else:
+            _retry(state, errors, now_s)
+    elif (
+        errors and is_training and not _ends_retry(state, errors, now_s) and _may_retry(state, errors, now_s)
+    ):
         _retry(state, errors, now_s)
     else:
         state.actions.extend(RefuseRetry(worker=error.worker) for error in errors)
+
+
+def _are_from_repetition(state: JobState, errors: Sequence[ExceptionRaised]) -> bool:
+    """Return whether only replacements have raised, in code that ran without an exception until a failure.
+
+    The cause may then be an effect of that first run, such as a row that exists already.
+    """
+    incident = state.incident
+    if incident is None or all(victim.cause == EXCEPTION for victim in incident.victims):
+        return False
+    if not state.transparent:
+        return False
+    # After a rollback, the incident is still open while new ranks start.
+    started = next(generation for generation in reversed(state.generations) if generation.fresh)
+    repeating = set(incident.replacements.values()) - state.resumed - set(started.ranks)
+    return all(error.worker in repeating for error in errors)
+
+
+def _was_retried(state: JobState, error: ExceptionRaised) -> bool:
+    earlier = state.exception_retries.retried.get(state.member_ranks[error.worker])
+    return earlier is not None and earlier.step == error.step
+
+
+def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
+    """Roll back or end the job, as for any rank that cannot be restored. The script's own error would recur then."""
+    for error in errors:
+        state.log(f"{state.name(error.worker)}: {error.summary}\n{error.traceback}".rstrip(), "error")
+        state.last_exit_code = error.exit_code
+        reason = f"it raised an exception while it repeated step {error.step} ({error.summary})"
+        failure = RestoreFailed(
+            worker=error.worker, rank=state.member_ranks[error.worker], reason=reason, retry=False
+        )
+        restore_failed(state, failure, now_s)
 
 
 def _ends_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> bool:

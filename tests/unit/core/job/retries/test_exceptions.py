@@ -72,6 +72,18 @@ def test_exception_of_only_restored_workers_does_not_excuse_a_real_failure():
     assert "script_error" not in job.persisted("incident_closed")[0]["evidence"]
 
 
+@pytest.mark.parametrize("max_restarts", [0, 3])
+def test_exception_in_repeated_code_is_a_failed_recovery(max_restarts):
+    job = with_shards("aa", spares=2, max_restarts=max_restarts)
+    kill_rank(job, 1)
+    for _ in range(2):
+        replace_killed(job)
+        raise_in(job, 1, wait_s=11.0)
+    assert "raised an exception while it repeated step 5" in job.log_text()
+    assert "the script failed" not in job.log_text() and not refused(job)
+    assert ("restarting all ranks" in job.log_text()) == bool(max_restarts)
+
+
 def test_failed_retry_leaves_max_restarts_intact():
     job = with_shards("aa", spares=0, max_restarts=1)
     raise_in(job, 1)
