@@ -75,6 +75,7 @@ class Interceptor:
         self.replay: FileReplay | None = None
         self.on_other_thread: Callable[[str], None] | None = None
         self.forgive: Callable[[str], bool] = lambda path: False
+        self.segment_count = 0
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
         # Guards the journal, the replay and `_appending`. It is not held during a call that may take long.
@@ -104,7 +105,8 @@ class Interceptor:
         self.writer = self.replay = self.on_other_thread = None
         self._lock = threading.RLock()  # its holder may not exist in this child
 
-    def _is_journaled(self) -> bool:
+    def is_journaled(self) -> bool:
+        """Return whether the calling thread's changes go into the journal now."""
         return self.writer is not None and not self.suspended.depth and self._is_repeated_thread()
 
     def _is_repeated_thread(self) -> bool:
@@ -139,6 +141,7 @@ class Interceptor:
 
     def begin_segment(self, writer: Callable[[], JournalWriter]) -> None:
         """Journal from now on."""
+        self.segment_count += 1
         self.writer = writer
         for opened in self._appending:
             self._count_writes(opened)
@@ -176,7 +179,7 @@ class Interceptor:
         given = args[0] if args else kwargs.get("path")
         if self.on_other_thread is not None and effect in REMOVALS:
             self._note_thread(given, kwargs.get("dir_fd"))
-        if not self._is_journaled() or (path := self._locate(given, kwargs.get("dir_fd"))) is None:
+        if not self.is_journaled() or (path := self._locate(given, kwargs.get("dir_fd"))) is None:
             return original(*args, **kwargs)
         try:
             with file_api.named(given):
@@ -194,7 +197,7 @@ class Interceptor:
     def _rename(self, original: Any, /, src: Any, dst: Any, **options: Any) -> None:
         if self.on_other_thread is not None:
             self._note_thread(src, options.get("src_dir_fd"))
-        if not self._is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
+        if not self.is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
             return original(src, dst, **options)
         with self.suspended:
             folder = options.get("src_dir_fd")
@@ -212,7 +215,7 @@ class Interceptor:
 
     def _link(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
         folder = options.get("dir_fd", options.get("dst_dir_fd"))
-        if not self._is_journaled() or (path := self._locate(dst, folder)) is None:
+        if not self.is_journaled() or (path := self._locate(dst, folder)) is None:
             original(src, dst, *args, **options)
             return
         with file_api.named(src, dst):
@@ -220,7 +223,7 @@ class Interceptor:
 
     def _append(self, raw: weakref.ref[io.FileIO], path: str, data: Any) -> Any:
         original = functools.partial(io.FileIO.write, raw(), data)  # type: ignore[arg-type]
-        if not self._is_journaled():
+        if not self.is_journaled():
             return original()
         # Tasks may append to one file in another order in a replacement, so their writes are matched by task.
         task = tasks.current()
@@ -230,7 +233,7 @@ class Interceptor:
             return self._change(Effect.APPEND, path, origin, original, memoryview(data).nbytes)
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
-        if not self._is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
+        if not self.is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
             return original(handler, record)
         # Only one of the two processes may log a line such as a warning, so records are matched by their origin.
         origin = f"{record.filename}:{record.lineno}"
@@ -284,7 +287,7 @@ class Interceptor:
         return original(process, command, *args, **kwargs)
 
     def _note_program(self, command: Any) -> None:
-        if self._is_journaled():
+        if self.is_journaled():
             text = " ".join(map(str, command)) if isinstance(command, list | tuple) else str(command)
             if _RISKY_COMMAND.search(text):
                 self.announce(Effect.PROGRAM, text[:_MAX_COMMAND_CHARS])
@@ -293,7 +296,7 @@ class Interceptor:
 
     def _open(self, original: Any, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         reads = mode in ("r", "rb", "rt")
-        idle = self.replay is None and (reads or not self._is_journaled())
+        idle = self.replay is None and (reads or not self.is_journaled())
         if idle or self.suspended.depth or isinstance(file, int):
             return original(file, mode, *args, **kwargs)
         has_opener = len(args) > 5 or kwargs.get("opener") is not None  # which calls os.open itself
@@ -307,7 +310,7 @@ class Interceptor:
 
         with file_api.named(file):
             opened = original(file, mode, *args, **kwargs | {"opener": opener})
-        if not reads and self._is_journaled():
+        if not reads and self.is_journaled():
             self._follow(opened, path, appends="a" in mode)
         return opened
 
@@ -325,7 +328,7 @@ class Interceptor:
                 opened.seek(state.size_bytes)  # for `tell`: writes go to the end in any case
 
     def _os_open(self, original: Any, /, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:
-        idle = self.replay is None and not (flags & WRITE_FLAGS and self._is_journaled())
+        idle = self.replay is None and not (flags & WRITE_FLAGS and self.is_journaled())
         if idle or self.suspended.depth or flags & os.O_TMPFILE == os.O_TMPFILE:
             return original(path, flags, mode, **options)
         follow = not flags & (os.O_NOFOLLOW | os.O_EXCL)
@@ -341,14 +344,14 @@ class Interceptor:
             )
 
     def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
-        idle = self.replay is None and not self._is_journaled()
+        idle = self.replay is None and not self.is_journaled()
         if idle or self.suspended.depth or (path := self._locate(given, follow=True)) is None:
             return original(None)
         return self._open_at(path, flags, lambda at, flags: original(at))
 
     def _open_at(self, path: str, flags: int, original: Callable[[str | None, int], Any]) -> Any:
         """Call `original` with the location of a file, or None for the script's own name, and the flags."""
-        journaled, replay = self._is_journaled(), self.replay
+        journaled, replay = self.is_journaled(), self.replay
         with self.suspended:
             if not flags & WRITE_FLAGS:
                 shows_past = replay is not None and replay.shows_past
@@ -494,6 +497,11 @@ def install() -> Interceptor:
     global _interceptor
     if _interceptor is None:
         _interceptor = Interceptor()
+    return _interceptor
+
+
+def installed() -> Interceptor | None:
+    """Return the patches of this process, once it trains as a rank."""
     return _interceptor
 
 

@@ -38,6 +38,8 @@ class Effect(enum.StrEnum):
     APPEND = "append"  # one write to a file that is open for appending
     LOG = "log"  # one record of a `logging.FileHandler`
     PROGRAM = "program"  # a command that renames, removes or appends
+    ROWS = "rows"  # changes of an SQLite database, which `target` holds
+    STATEMENT = "statement"  # one of those that cannot be undone, for the reason in `target`
 
 
 REMOVALS = frozenset({Effect.REMOVE, Effect.RMDIR, Effect.RMTREE})
@@ -129,7 +131,7 @@ class JournalWriter:
         if self.full:
             return None
         operation = FileOperation(effect, path, target)
-        if effect is not Effect.PROGRAM:
+        if effect not in (Effect.PROGRAM, Effect.ROWS, Effect.STATEMENT):
             self._inspect(operation)
         position = self._count
         self._add(operation)

@@ -32,6 +32,7 @@ from keepstep.transparent.journal.operations import (
     SegmentJournal,
 )
 from keepstep.transparent.journal.past import Fate, PastFiles, lineage
+from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
@@ -56,6 +57,7 @@ class FileReplay:
         self._report = report
         if journal.full:
             report(FULL)
+        undo_changes(journal, report)
         operations = journal.operations = self._settle(journal)
         self._unrepeated: dict[tuple[Effect, str, str], collections.deque[FileOperation]] = {}
         for operation in operations:
@@ -119,6 +121,10 @@ class FileReplay:
     def shows_past(self) -> bool:
         """Whether any file may look different from the real one."""
         return bool(self._past or self._copies)
+
+    def has_worked_in(self, folder: str) -> bool:
+        """Return whether the lost rank has changed a directory or one of its entries."""
+        return self._past.has_named(folder)
 
     def resolve(self, path: str) -> str:
         """Follow `path` as long as it was a symbolic link."""

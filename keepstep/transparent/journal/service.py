@@ -162,7 +162,11 @@ def _written_maps(started_ns: int) -> list[str]:
     return [
         path
         for path in mapped
-        if interception.covers(path) and (found := paths.status(path)) and found.st_mtime_ns >= started_ns
+        # SQLite maps the index of its write-ahead log, and rebuilds it after a crash.
+        if not path.endswith("-shm")
+        and interception.covers(path)
+        and (found := paths.status(path))
+        and found.st_mtime_ns >= started_ns
     ]
 
 

@@ -13,18 +13,32 @@ import json
 import logging
 import os
 import shutil
+import sqlite3
 import sys
 import tempfile
+import threading
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from os import remove
 from pathlib import Path
 
+from keepstep.patching.patches import Patches
+from keepstep.transparent.executor_tasks import tasks
+from keepstep.transparent.integrations.sqlite import connections
 from keepstep.transparent.journal import interception, operations
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
 from keepstep.transparent.sandbox.history import host_identity
 
 KILLED = 9
+SCHEMA = """
+    pragma synchronous = off;
+    create table runs(id integer primary key autoincrement, name unique, steps, twice as (2 * steps));
+    create table "odd ""tags"(run references runs on delete cascade, key, value, primary key (key, run)) without rowid;
+    create virtual table notes using fts5(text);
+    insert into runs(name, steps) values ('first', 0.1), ('second', 2);
+    insert into "odd ""tags" values (1, 'ü', x'00ff'), (2, '', null), (2, 'limit', 9e999);
+"""
 
 
 def save(path, text="new"):
@@ -142,6 +156,60 @@ def log_records():
     logger.error("done")
 
 
+def tasks_in_another_order():
+    def append(number):
+        turns[number].wait()
+        with open("old.csv", "a") as file:
+            file.write(f"\ntask {number}")
+        turns[1 - number].set()
+
+    tasks.install()
+    turns = [threading.Event(), threading.Event()]
+    turns[int(os.environ["WORKER"]) % 2].set()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(append, range(2)))
+        pool.submit(last_to_previous).result()
+
+
+def sql_transactions():
+    database = sqlite3.connect("runs.db")
+    database.execute("pragma foreign_keys = on")
+    seen = database.execute('select * from runs, "odd ""tags"').fetchall()
+    with database:
+        seen.append(database.execute("insert into runs(name, steps) values ('third', 0)").lastrowid)
+        seen += database.execute("update runs set steps = steps + 1 returning steps").fetchall()
+    database.execute("delete from runs")
+    database.rollback()
+    database.execute("begin")
+    database.execute("delete from runs where id = 2")
+    database.execute("commit")
+    database.cursor().executemany("replace into runs(name) values (?)", [("first",), ("fourth",)])
+    database.commit()
+    return seen
+
+
+def sql_without_transactions():
+    database = sqlite3.dbapi2.connect("runs.db", 5, 0, None)
+    database.text_factory = bytes
+    database.execute("create table if not exists metrics(step primary key)")
+    database.execute("/* first */ insert into metrics values (1)")
+    database.executescript(
+        "begin; update runs set id = id + 10 where id = 1; commit; insert into metrics values (2)"
+    )
+
+
+def sql_virtual_table():
+    with sqlite3.connect("runs.db") as database:
+        database.execute("insert into notes values ('step')")
+
+
+def sql_changed_schema():
+    with sqlite3.connect("runs.db") as database:
+        database.execute("update runs set steps = 1")
+        if len(database.execute('select * from "odd ""tags"').fetchall()[0]) == 3:
+            database.execute('alter table "odd ""tags" drop column value')
+
+
 def marker():
     for name in ("attempted", "attempted-again"):
         if not os.path.exists(name):
@@ -197,9 +265,18 @@ def prepare(folder):
     os.symlink("step-3.pt", "latest")
 
 
+def contents(path):
+    if path.suffix == ".db":
+        with contextlib.closing(sqlite3.Connection(path)) as database:
+            tables = database.execute("select name from sqlite_master where type = 'table'").fetchall()
+            return repr([database.execute(f"select * from [{name}]").fetchall() for (name,) in tables])
+    before_tasks, *of_tasks = path.read_text().split("\ntask ")
+    return before_tasks, *sorted(of_tasks)
+
+
 def files():
     found = (path for path in Path().rglob("*") if not path.name.startswith("tmp"))  # left by a kill
-    return {str(path): path.is_file() and hash(path.read_text()) for path in found}
+    return {str(path): path.is_file() and hash(contents(path)) for path in found}
 
 
 def work(segment, base, kill_at):
@@ -235,6 +312,9 @@ def work(segment, base, kill_at):
 def run(segment, base, kills):
     """Return how many of `kills` happened, the result, the files, and the reasons."""
     prepare(base)
+    if segment.__name__.startswith("sql_"):
+        with contextlib.closing(sqlite3.Connection("runs.db")) as database:
+            database.executescript(SCHEMA)
     killed = 0
     for worker, kill_at in enumerate([*kills, *[None] * 5]):
         if (pid := os.fork()) == 0:
@@ -254,6 +334,7 @@ def run(segment, base, kills):
 
 def main(folder, name):
     interception.install()
+    connections.install(Patches())
     segment, bases = globals()[name], (Path(folder, str(number)) for number in itertools.count())
     _, expected, _ = run(segment, next(bases), [])
     assert "Traceback" not in expected[0], expected[0]

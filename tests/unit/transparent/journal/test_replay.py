@@ -31,6 +31,7 @@ def runs_of(name, folder):
         *("last_to_previous", "first_save", "shifted_backups", "temporary_name", "random_temporary_name"),
         *("oldest_of_a_list", "all_but_the_newest", "staged_directory", "emptied_directory", "latest_link"),
         *("rewritten_history", "appended_rows", "log_records", "marker"),
+        *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
     ],
 )
 def test_effects_happen_once(tmp_path, segment):
@@ -44,6 +45,8 @@ def test_effects_happen_once(tmp_path, segment):
         ("consumed_signal", "signal` since its last step"),
         ("changed_in_place", "last.pt in place"),
         ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
+        ("sql_virtual_table", "runs.db may be repeated or lost"),
+        ("sql_changed_schema", "changes its schema"),
         ("shell_command", "has run `mv last.pt"),
         ("too_many_operations", "the later ones happen twice"),
     ],

@@ -1,0 +1,45 @@
+"""SQLite: a row is written once although a replacement repeats its statement. Start with `connections`."""
+
+from __future__ import annotations
+
+from types import ModuleType
+
+from keepstep.patching.declarations import Adapter, Integration
+from keepstep.patching.patches import Patches
+
+
+def _install(module: ModuleType, patches: Patches) -> None:
+    from keepstep.transparent.integrations.sqlite import connections
+
+    connections.install(patches)
+
+
+def _register_rules(module: ModuleType, patches: Patches) -> None:
+    from keepstep.transparent.integrations.sqlite import rules
+
+    rules.register(patches)
+
+
+INTEGRATIONS = (
+    Integration(
+        name="sqlite3",
+        distributions=(),
+        tested=(),
+        purpose="Undoes the lost rank's last changes of rows before a replacement repeats them, and reopens connections.",
+        adapters=(
+            Adapter(
+                module="sqlite3",
+                targets=("connect", "sqlite3.dbapi2:connect"),
+                install=_install,
+                consequence="a replacement may write rows a second time",
+                before_torch=True,
+            ),
+            Adapter(
+                module="sqlite3",
+                targets=("Connection", "Cursor"),
+                install=_register_rules,
+                consequence="the job is unprotected while the script holds a connection",
+            ),
+        ),
+    ),
+)
