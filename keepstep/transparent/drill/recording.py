@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import pickletools
 import re
+import sys
+import traceback
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,6 +20,9 @@ from keepstep.transparent.collectives.operations.scratch import copy_all
 from keepstep.transparent.drill.room import mebibytes
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums
+
+#: The functions of libraries, as `module.name`, whose collectives carry timings for a log. Integrations add them.
+SENDERS_OF_TIMINGS: set[str] = set()
 
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)
@@ -62,6 +67,13 @@ def _meaningful(op: str, tensor: Tensor) -> Tensor:
     for address in _STORAGE_KEY.findall(data):
         data = data.replace(address, b"")
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def _sends_timings() -> bool:
+    return any(
+        f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}" in SENDERS_OF_TIMINGS
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _from_bytes(data: memoryview, dtype: torch.dtype) -> Tensor:
@@ -148,7 +160,7 @@ class Player(Tap):
             results = [_recorded(output, parts) for output in outputs]
         except (RuntimeError, ValueError, StopIteration):
             self._diverged(f"its {op} has other sizes than the rank's")
-        if not self.other_inputs and _checksums(op, inputs) != call.inputs:
+        if not self.other_inputs and _checksums(op, inputs) != call.inputs and not _sends_timings():
             self.other_inputs = op
         copy_all(outputs, results)
         return True

@@ -31,6 +31,8 @@ _TIMINGS = re.compile(
 # A meter has the name, and keeps its readings in an attribute: `meters['train/time'].history`.
 _METER_NAME = re.compile(r"([A-Za-z_]\w*)(?:'\])?\.\w+$")
 _LAST_NAME = re.compile(r"[A-Za-z_]\w*(?=[\W\d]*$)")
+# Trackers group their metrics by the start of the key: `metrics['throughput/device/TPS']`.
+_METRIC_GROUP = re.compile(r"\['(\w+)/[^\]]*\]$")
 _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
 _CLOCK_TYPES = ("datetime.", "time.struct_time")
 # The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
@@ -111,6 +113,8 @@ def matters(
         return True
     name = _LAST_NAME.search(difference.path)
     if name is not None and (_MEASUREMENT if is_plain else _TIMINGS).search(name.group().lower()):
+        return False
+    if (group := _METRIC_GROUP.search(difference.path)) and _TIMINGS.search(group.group(1).lower()):
         return False
     if not is_plain:
         return not _is_in_time_meter(difference)
