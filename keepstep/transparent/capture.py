@@ -19,6 +19,8 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.recorder import file_time_ns
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.interpreter.stack import Stack
@@ -77,15 +79,18 @@ class CommitPoint:
                 return frames[depth:]
         return []
 
+    def initializes_state(self) -> bool:
+        """Return whether this is the empty update with which a checkpoint's save or load creates optimizer state."""
+        callers = itertools.islice(traceback.walk_stack(self.caller), _MAX_STEP_WRAPPERS)
+        return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in callers)
+
     def initializes_state_from_c(self) -> bool:
         """Return whether this is the empty update with which a checkpoint's load creates state, beneath a loop in C.
 
         No snapshot can be taken there, so no warm-up could pass it as a commit point. Without such a loop, stored
         checkpoints rely on it as a waypoint.
         """
-        callers = itertools.islice(traceback.walk_stack(self.caller), _MAX_STEP_WRAPPERS)
-        is_empty = any(frame.f_code.co_name == "_init_optim_state" for frame, _ in callers)
-        return is_empty and bool(Stack().problems(self.stack()))
+        return self.initializes_state() and bool(Stack().problems(self.stack()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +177,12 @@ class RouteTracker:
     def resume(self, record: CommitRecord) -> None:
         """Continue from the record of the worker that this one replaces."""
         self._route, self._previous = record.route, record.state
+
+    def extend_setup(self) -> None:
+        """Let warm-ups see the files that the job has created until now, as they see those of its setup."""
+        if self._route.files:
+            history = dataclasses.replace(History.decode(self._route.files), first_commit_ns=file_time_ns())
+            self._route = dataclasses.replace(self._route, files=history.encode())
 
     def skip(self) -> None:
         """Note a commit point without a capture."""

@@ -135,6 +135,7 @@ class CommitCoordinator:
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._nan_watch = NanWatch(session, self._parameters)
         self._routes = RouteTracker(script.collectives, keeps_first_heaps=session.checkpoints.enabled)
+        self._is_in_setup = False  # all commit points so far were empty updates
         self._uses_barriers = True
         self._is_paused = False  # the last commit point had no capture, because the job is unprotected
         self._backoff = CaptureBackoff(session)
@@ -358,6 +359,7 @@ class CommitCoordinator:
             self._census.after_capture()
             if captured.state.heap and (history := self._script.heap.growing_history()):
                 session.log(HISTORY.format(*history))
+            self._follow_setup(point, step)
             record, problems = self._routes.record(captured)
             problems += self._collectives.problems()
         except Exception as error:  # protection may fail; training must not
@@ -369,6 +371,12 @@ class CommitCoordinator:
             session.checks.failed(RECORD_CHECK, list_reasons(others, MAX_LISTED), step)
             return None
         return record
+
+    def _follow_setup(self, point: CommitPoint, step: int) -> None:
+        """The setup goes on after an empty update. Rank 0's warm-up writes its files again, but the others need them."""
+        if self._is_in_setup and self._session.rank != 0:
+            self._routes.extend_setup()
+        self._is_in_setup = (step == 0 or self._is_in_setup) and point.initializes_state()
 
     def _check_record(self) -> None:
         """End a brief loss of protection, as while a thread communicates, once a step with a record is committed."""

@@ -45,3 +45,7 @@ def test_setup_results_above_the_limit_turn_protection_off_at_once(tmp_path: Pat
     assert "shared_setup.py:19: a collective: a replacement needs its result" in console
     assert "exceed 40 MiB" in console and LIMIT_VARIABLE in console
     assert "step 0]: no longer protected" in (outcome.run_dir / "logs" / "worker-0.stderr").read_text()
+
+
+def test_warm_up_finds_what_rank_0_prepared_after_an_empty_update(tmp_path):
+    check(tmp_path, JobDescription("late_preparation.py"), [Kill(5)])

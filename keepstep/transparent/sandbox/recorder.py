@@ -148,7 +148,7 @@ class SetupRecorder:
         keys = {name_key(path, self._directory): found for path, found in lookups.items()}
         self._history = dataclasses.replace(
             self._history,
-            first_commit_ns=time.clock_gettime_ns(_CLOCK_REALTIME_COARSE),
+            first_commit_ns=file_time_ns(),
             directories=tuple(filter(os.path.isdir, self._directories)),
             written=tuple(_open_for_writing()),
             found=frozenset(key for key, found in keys.items() if found),
@@ -157,6 +157,11 @@ class SetupRecorder:
         self._history.publish()
         self._found, self._written, self._counts = {}, set(), collections.Counter()
         return self._history
+
+
+def file_time_ns() -> int:
+    """Return the timestamp that a file would get now."""
+    return time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
 
 
 def _open_for_writing() -> Iterator[str]:
