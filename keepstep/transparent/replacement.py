@@ -21,6 +21,8 @@ from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
+from keepstep.transparent.journal.operations import SegmentJournal
+from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.migration import TransparentMigrationTarget
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.problems import RestoreError
@@ -123,8 +125,13 @@ class Replacement:
         launch.end_warm_up()
         for notice in notices:
             session.log(notice)
+        # This precedes the restore, in which an external resource may look at what its database holds.
+        reasons: list[str] = []
+        undo_changes(SegmentJournal.decode(record.journal), reasons.append)
         restored = self._warm_up.restore(point, record.state)
-        self._inexact_reason = "; ".join(filter(None, (restored.inexact_reason, self._edited_sources())))
+        self._inexact_reason = "; ".join(
+            filter(None, (*reasons, restored.inexact_reason, self._edited_sources()))
+        )
         self._script.collectives.go_live()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)

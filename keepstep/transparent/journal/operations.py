@@ -45,6 +45,7 @@ class Effect(enum.StrEnum):
 REMOVALS = frozenset({Effect.REMOVE, Effect.RMDIR, Effect.RMTREE})
 NEED_PATH = REMOVALS | {Effect.RENAME}
 CREATIONS = frozenset({Effect.MKDIR, Effect.LINK})
+NOT_REPLAYED = frozenset({Effect.PROGRAM, Effect.ROWS, Effect.STATEMENT})  # they happen again
 APPENDS = frozenset({Effect.APPEND, Effect.LOG})
 
 
@@ -131,7 +132,7 @@ class JournalWriter:
         if self.full:
             return None
         operation = FileOperation(effect, path, target)
-        if effect not in (Effect.PROGRAM, Effect.ROWS, Effect.STATEMENT):
+        if effect not in NOT_REPLAYED:
             self._inspect(operation)
         position = self._count
         self._add(operation)

@@ -26,13 +26,13 @@ from keepstep.transparent.journal.operations import (
     LIMITS_TEXT,
     MAX_TREE_ENTRIES,
     NEED_PATH,
+    NOT_REPLAYED,
     Effect,
     FileOperation,
     FileState,
     SegmentJournal,
 )
 from keepstep.transparent.journal.past import Fate, PastFiles, lineage
-from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
@@ -57,7 +57,6 @@ class FileReplay:
         self._report = report
         if journal.full:
             report(FULL)
-        undo_changes(journal, report)
         operations = journal.operations = self._settle(journal)
         self._unrepeated: dict[tuple[Effect, str, str], collections.deque[FileOperation]] = {}
         for operation in operations:
@@ -94,7 +93,7 @@ class FileReplay:
         operations = [
             operation
             for operation in operations
-            if operation.effect is not Effect.PROGRAM and _has_returned(operation)
+            if operation.effect not in NOT_REPLAYED and _has_returned(operation)
         ]
         done = [operation for operation in operations if not operation.error]
         past = PastFiles(done)

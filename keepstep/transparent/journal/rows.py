@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 from keepstep.transparent.journal.operations import Effect, SegmentJournal
 
 LOCK_WAIT_S = 30.0
+MAX_ROW_BYTES = 4 << 20  # of all rows that a connection changes in a segment
+TOO_LARGE = "?"  # stands for a longer value
 ROWID = "_rowid_"
 
 #: SQL values in a form for JSON. Text is "t" and a blob "b", followed by the bytes in hexadecimal.
@@ -34,8 +36,9 @@ class TableShape(NamedTuple):
         """Return the expressions that give a row's `RowValues`. Text need not be valid Unicode."""
         columns = (prefix + quoted(column) for column in self.columns)
         return ", ".join(
-            f"CASE typeof({column}) WHEN 'text' THEN 't' || hex({column}) "
-            f"WHEN 'blob' THEN 'b' || hex({column}) ELSE {column} END"
+            f"CASE WHEN length({column}) > {MAX_ROW_BYTES} THEN '{TOO_LARGE}' "
+            f"WHEN typeof({column}) = 'text' THEN 't' || hex({column}) "
+            f"WHEN typeof({column}) = 'blob' THEN 'b' || hex({column}) ELSE {column} END"
             for column in columns
         )
 
@@ -78,9 +81,8 @@ class _RowHistory:
 
 
 def undo_changes(journal: SegmentJournal, report: Callable[[str], None]) -> None:
-    """Undo the journal's changes of rows, and remove them from it. `report` gets each reason for an inexact result."""
+    """Undo the journal's changes of rows. `report` gets each reason for an inexact result."""
     changes: dict[str, list[RowChange]] = {}
-    others = []
     for operation in journal.operations:
         if operation.effect is Effect.ROWS:
             changes.setdefault(operation.path, []).extend(_decode(operation.target))
@@ -88,9 +90,6 @@ def undo_changes(journal: SegmentJournal, report: Callable[[str], None]) -> None
             report(
                 f"the lost rank's last changes of {operation.path} may be repeated or lost: {operation.target}"
             )
-        else:
-            others.append(operation)
-    journal.operations = others
     for path, of_database in changes.items():
         import sqlite3  # some builds of Python lack it
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import copyreg
 import os
 import re
 import sqlite3
+import sys
 import threading
+import traceback
 import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -144,6 +147,11 @@ class JournaledConnection(sqlite3.Connection):
         self.keepstep_state.recorder.before_commit()
         return original(*arguments)
 
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Use what the script has registered for the base class, which `pickle` would not find."""
+        original: Any = copyreg.dispatch_table.get(sqlite3.Connection)
+        return super().__reduce_ex__(protocol) if original is None else original(self)
+
     def close(self) -> None:
         original = super().close
         original()
@@ -178,7 +186,7 @@ def _connect(original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
     path = _file_of(os.fsdecode(database), is_uri=bool(options.get("uri")))
     with interception.bypassed():
         is_covered = path is not None and interception.covers(path)
-    if path is None or not is_covered:
+    if path is None or not is_covered or _is_opened_by_tracker():
         return original(database, *args, **kwargs)
     factory = options.pop("factory", sqlite3.Connection)
     reopened = getattr(factory, "reopened_connection", None)
@@ -188,6 +196,12 @@ def _connect(original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
     connection = original(database, **options, factory=JournaledConnection if reopened is None else factory)
     connection.begin_journal(path, options)
     return connection
+
+
+def _is_opened_by_tracker() -> bool:
+    """MLflow's integration avoids repeated writes itself, for every kind of store."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(str(frame.f_globals.get("__name__")).startswith("mlflow.store.") for frame, _ in frames)
 
 
 def _file_of(database: str, *, is_uri: bool) -> str | None:

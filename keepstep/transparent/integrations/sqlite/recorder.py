@@ -17,11 +17,10 @@ from typing import Any
 from keepstep.transparent import notices
 from keepstep.transparent.journal import interception, rows
 from keepstep.transparent.journal.operations import Effect
-from keepstep.transparent.journal.rows import ROWID, RowChange, TableShape, quoted
+from keepstep.transparent.journal.rows import MAX_ROW_BYTES, ROWID, RowChange, TableShape, quoted
 
 MAX_COLUMNS = 120  # SQLite passes at most 127 arguments to a function
 MAX_ROWS = 10_000  # of one connection in one segment
-MAX_ROW_BYTES = 4 << 20
 
 _FUNCTION = "keepstep_row"
 _VERB = re.compile(r"(?:\s|--.*|/\*[\s\S]*?\*/)*+(\w*)")
@@ -86,7 +85,10 @@ class RowRecorder:
         if alters or (may_define and _CREATES.search(sql)):
             self._report(_SCHEMA)
         # A trigger that names a column would keep the script from dropping it.
-        self._prepare(needs_triggers=is_journaled and not alters, may_write=may_write or verb in _BEGINNINGS)
+        self._prepare(
+            needs_triggers=is_journaled and not (alters or self._is_full),
+            may_write=may_write or verb in _BEGINNINGS,
+        )
         if may_write and not self._sees_replaced_rows and _REPLACES.search(sql):
             self._report(_UNSEEN)
         unseen = self._connection().total_changes - self._seen_changes
@@ -139,7 +141,7 @@ class RowRecorder:
             self._report(_TOO_MANY)
             return
         self._row_count += is_counted
-        self._row_bytes += sum(map(sys.getsizeof, values))
+        self._row_bytes += sum(map(sys.getsizeof, values)) + MAX_ROW_BYTES * (rows.TOO_LARGE in values)
         if self._is_full:
             self._report(_TOO_MANY)
             return

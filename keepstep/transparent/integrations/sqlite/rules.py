@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copyreg
 import gc
 import sqlite3
 import threading
@@ -26,6 +27,9 @@ class _ConnectionRule(SnapshotRule):
     """Opens the file again. The replacement's own connection leads to a copy in its sandbox."""
 
     why_rest_is_left_out = "the rows are in the file"
+
+    def applies(self, obj: JournaledConnection) -> bool:
+        return sqlite3.Connection not in copyreg.dispatch_table
 
     def capture(self, obj: JournaledConnection) -> object:
         state = obj.keepstep_state

@@ -28,6 +28,7 @@ from keepstep.transparent.integrations.sqlite import connections
 from keepstep.transparent.journal import interception, operations
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.sandbox.history import host_identity
 
 KILLED = 9
@@ -297,6 +298,7 @@ def work(segment, base, kill_at):
     interceptor, writer = interception.install(), JournalWriter(store, host_identity())
     if stored.exists():
         journal = SegmentJournal.decode([stored.read_bytes()])
+        undo_changes(journal, report)
         replay = FileReplay(journal, report)
         writer.inherit(journal)
         interceptor.begin_replay(replay)
