@@ -13,6 +13,7 @@ from tests.transparent.harness import (
     Kill,
     Stop,
     assert_continues,
+    check,
     run_baseline,
     run_protected,
 )
