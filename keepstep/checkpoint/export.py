@@ -43,11 +43,19 @@ class ExportNotes:
         absent: Tensors that exist, but of which this part names no element.
         behind: Parameters that a later `optimizer.step()` of the same iteration updates.
         problem: Why the part lacks tensors whose names are unknown.
+        secondary: The top-level keys of the weights that training changes outside the optimizers' models.
+        ahead: Those of their tensors that an emergency save has read after the script ran on.
+        unexported: The variables with weights for which this part has no key.
+        is_search_complete: Whether all variables were searched for weights. Earlier releases searched none.
     """
 
     absent: list[KeyPath] = field(default_factory=list)
     behind: list[KeyPath] = field(default_factory=list)
     problem: str = ""
+    secondary: list[str] = field(default_factory=list)
+    ahead: list[KeyPath] = field(default_factory=list)
+    unexported: list[str] = field(default_factory=list)
+    is_search_complete: bool = True
 
 
 class _Chunk(NamedTuple):

@@ -13,6 +13,7 @@ import math
 import struct
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 from urllib.parse import quote
@@ -20,8 +21,8 @@ from urllib.parse import quote
 import torch
 
 from keepstep.checkpoint import data_files, layout
-from keepstep.checkpoint.export import NOTES, Export, Shape
-from keepstep.checkpoint.manifest import CheckpointError, read_manifest, read_verified
+from keepstep.checkpoint.export import NOTES, Export, ExportNotes, Shape
+from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, read_manifest, read_verified
 from keepstep.checkpoint.pieces import KeyPath
 
 _DTYPES = {
@@ -41,6 +42,7 @@ _WARNINGS = {
     "differing": "differ between ranks, and may be shards or other pipeline stages: the rank_N files have the other values",
     "unnamed": "are parameters of an optimizer that were found in no model, and may be flat shards",
     "behind": "may be one update behind: the checkpoint precedes their optimizer.step() of that iteration",
+    "ahead": "may be one update newer than the others in their files: they were read after a failure",
 }
 
 
@@ -71,7 +73,8 @@ class SafetensorsExport:
         self._headers: defaultdict[str, dict[str, object]] = defaultdict(dict)
         self.sizes: defaultdict[str, int] = defaultdict(int)
         self.warnings: list[str] = []
-        index, absent, behind = self._read_parts()
+        index, notes = self._read_parts()
+        absent = set(notes.absent)
         wanted = {key for key in (*index.paths, *absent) if with_optimizers or not _is_optimizer_state(key)}
         differing, empty = set(), set()
         # Wider elements come first, so that every tensor is aligned.
@@ -83,7 +86,7 @@ class SafetensorsExport:
                 differing.add(key)
             if not math.prod(whole.size):
                 empty.add(key)
-            output = quote(".".join((*prefix, key[0])), safe="") + ".safetensors"
+            output = _file_name(".".join((*prefix, key[0])))
             start = self._reserve(output, ".".join(key[1:] or key), whole.dtype, whole.size)
             for offsets, chunk in chunks.items():
                 self._copies[chunk.file].append(_ShardCopy(chunk.item, output, start, whole.size, offsets))
@@ -95,17 +98,43 @@ class SafetensorsExport:
             "empty": empty,
             "differing": differing,
             "unnamed": {key for key in wanted if len(key) == 3 and key[1] == "params"},
-            "behind": behind,
+            "behind": set(notes.behind),
+            "ahead": set(notes.ahead),
         }
         self._metadata = {"format": "pt", "step": str(self._manifest.step)}
         for kind, keys in found.items():
             if names := sorted(map(".".join, keys)):
                 self._metadata[kind] = json.dumps(names)
                 self.warnings.append(f"{len(names):,} of the tensors, such as {names[0]}, {_WARNINGS[kind]}")
+        self._account_for_variables(notes, {key[0] for key in found["left_out"]})
 
-    def _read_parts(self) -> tuple[Export, set[KeyPath], set[KeyPath]]:
-        """Return the ranks' tensors, and the `absent` and `behind` of their `ExportNotes`. Warns of their problems."""
-        index, absent, behind = Export(), set[KeyPath](), set[KeyPath]()
+    def _account_for_variables(self, notes: ExportNotes, incomplete: set[str]) -> None:
+        """Name each holder of weights that is missing or may be out of date."""
+        for name in sorted(incomplete):
+            extent = "partly " if _file_name(name) in self.sizes else ""
+            self.warnings.append(f"{name} is {extent}left out")
+        if names := sorted({name for name in notes.secondary if _file_name(name) in self.sizes}):
+            self._metadata["secondary"] = json.dumps(names)
+            self.warnings.append(
+                f"{', '.join(names)} may be one update behind the model: the checkpoint precedes the code after "
+                "optimizer.step()"
+            )
+        if names := sorted({name for name in notes.unexported if _file_name(name) not in self.sizes}):
+            self._metadata["unexported"] = json.dumps(names)
+            advice = "resume the job, and let the script save them"
+            if self._manifest.mode == MODEL_AWARE:
+                advice = "if training changes them, pass them to run.protect() as modules, outside per_rank"
+            self.warnings.append(f"the weights in {', '.join(names)} are not exported: {advice}")
+        if not notes.is_search_complete:
+            self.warnings.append(
+                "weights that no optimizer updates, such as averages, may be missing: the job could not search all "
+                "of the script's variables, or ran an earlier release"
+            )
+
+    def _read_parts(self) -> tuple[Export, ExportNotes]:
+        """Return the ranks' tensors, and their joined notes. Warns of their problems."""
+        index, joined = Export(), ExportNotes()
+        absent, behind = set[KeyPath](), set[KeyPath]()
         problems: defaultdict[str, list[int]] = defaultdict(list)
         for rank in range(self._manifest.world_size):
             part = json.loads(read_verified(self._path, layout.index_file(rank), self._manifest.files))
@@ -113,14 +142,20 @@ class SafetensorsExport:
             notes = part["info"].get(NOTES, {})
             absent.update(map(tuple, notes.get("absent", ())))
             behind.update(map(tuple, notes.get("behind", ())))
+            joined.ahead += map(tuple, notes.get("ahead", ()))
+            joined.secondary += notes.get("secondary", ())
+            joined.unexported += notes.get("unexported", ())
+            joined.is_search_complete &= notes.get("is_search_complete", False)
             if notes.get("problem"):
                 problems[notes["problem"]].append(rank)
-            elif not notes and not any(entry["paths"] for entry in part["tensors"].values()):
+            elif (not notes or self._manifest.mode == MODEL_AWARE) and not any(
+                entry["paths"] for entry in part["tensors"].values()
+            ):
                 problems["they were saved without names"].append(rank)
         for problem, (rank, *others) in problems.items():
             more = f" and {len(others):,} more" if others else ""
             self.warnings.append(f"tensors of rank {rank}{more} are missing: {problem}")
-        return index, absent, behind
+        return index, replace(joined, absent=list(absent), behind=list(behind))
 
     def _reserve(self, output: str, name: str, dtype: str, size: Shape) -> int:
         if dtype not in _DTYPES:
@@ -149,6 +184,15 @@ class SafetensorsExport:
                 advance(shard.nbytes)
         for output in self._headers:
             layout.sync(folder / output)
+
+
+def can_hold(dtype: torch.dtype) -> bool:
+    """Return whether safetensors has this type of elements."""
+    return str(dtype).removeprefix("torch.") in _DTYPES
+
+
+def _file_name(key: str) -> str:
+    return quote(key, safe="") + ".safetensors"
 
 
 def _write_shard(file: BinaryIO, header_bytes: int, shard: torch.Tensor, copy: _ShardCopy) -> None:

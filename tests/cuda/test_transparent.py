@@ -24,6 +24,7 @@ from tests.transparent.harness import (
 )
 from tests.transparent.harness.drills import Drills
 from tests.transparent.test_changes import check_resumes_after_changes
+from tests.transparent.test_export import check_averages
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -146,6 +147,11 @@ def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
     assert second.announcements[0].step == 8, first.describe()
     assert "saved step" in second.console, second.describe()
     assert_continues(baseline, first, second)
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_averages_are_exported(tmp_path: Path, layout: str) -> None:
+    check_averages(tmp_path, layout, "cuda")
 
 
 def test_fsdp_resumes_after_changes(tmp_path: Path) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from keepstep.checkpoint.export import NOTES
 from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
@@ -23,6 +25,7 @@ from keepstep.model_aware.checkpointing.saved_state import (
     StateTensor,
 )
 from keepstep.model_aware.checkpointing.state_layout import StateLayout, TensorLayout
+from keepstep.model_aware.checkpointing.unexported import export_notes
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.session import ModelAwareSession
@@ -56,6 +59,7 @@ class StateCapture:
         self._session = session
         self._protected = session.protected
         self._recorder = recorder
+        self._training_thread_id = threading.get_ident()
         self._first_paths = self._module_paths()
         self._is_replacement = session.warming_up
         resumes = not session.warming_up and session.checkpoints.to_load is not None
@@ -179,6 +183,7 @@ class StateCapture:
             mode=MODEL_AWARE,
             pieces=pieces,
             blobs={VALUES_BLOB: state.to_bytes(), RECORD_BLOB: record or b""},
+            info={NOTES: vars(export_notes(self._protected, self._training_thread_id))},
         )
 
 

@@ -64,8 +64,8 @@ class _Named(NamedTensor):
     """Locates a named tensor in its storage."""
 
     @property
-    def is_parameter(self) -> bool:
-        return isinstance(self.tensor, Parameter) or self.position is not None
+    def is_model_parameter(self) -> bool:
+        return not self.is_secondary and (isinstance(self.tensor, Parameter) or self.position is not None)
 
     @functools.cached_property
     def local(self) -> Tensor:
@@ -90,17 +90,22 @@ def split(
     layout: StorageLayout | None,
     named: Iterable[NamedTensor],
     originals: Mapping[int, str] = {},
+    content_of: Callable[[Tensor], Tensor | None] = lambda tensor: None,
 ) -> PartContents:
-    """Return the tensors to store for the `pieces` and `originals` of `ServedTensors`. They share its memory."""
+    """Return the tensors to store for the `pieces` and `originals` of `ServedTensors`. They share its memory.
+
+    `content_of` returns the bytes that a tensor's storage has in the snapshot.
+    """
     owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
     owners |= originals
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
     distinct: dict[int, _Named] = {}
     for entry in named:
-        first = _Named(entry.tensor, [], entry.position, entry.is_trained)
+        first = _Named(entry.tensor, [], entry.position, entry.is_trained, entry.is_secondary)
         distinct.setdefault(id(entry.tensor), first).paths += entry.paths
     inside: dict[str, list[_Named]] = {}
     contents = PartContents()
+    committed: dict[int, Tensor | None] = {}  # by the storage's id
     for one in distinct.values():
         if not has_storage(one.local) or (one.local.nbytes and not one.local.untyped_storage().nbytes()):
             contents.absent += one.paths
@@ -110,8 +115,16 @@ def split(
             inside.setdefault(owner, []).append(one)
         elif type(one.local) is not Tensor:
             contents.absent += one.paths
+        elif one.is_secondary:
+            # After a failure the script has already updated its averages. Their large tensors are copies from the
+            # commit point, so the small ones must come from there too.
+            if (key := id(one.local.untyped_storage())) not in committed:
+                committed[key] = content_of(one.local)
+            content = committed[key]
+            value = one.tensor.detach() if content is None else one.within(content)
+            contents.add_named(one, value, f"secondary {one.paths[0][0]}")
         else:  # it is in the snapshot. Buffers often differ between replicas, so they get their own file.
-            contents.add_named(one, one.tensor.detach(), "frozen" if one.is_parameter else "buffers")
+            contents.add_named(one, one.tensor.detach(), "frozen" if one.is_model_parameter else "buffers")
     for name, piece in pieces.items():
         _cut(contents, name, piece, inside.get(name, []))
     return contents
@@ -124,7 +137,7 @@ def _is_whole_storage(piece: Tensor) -> bool:
 def _cut(contents: PartContents, name: str, piece: Tensor, inside: list[_Named]) -> None:
     group = "gradients" if name.startswith(GRADIENT) else "trained"
     if name.startswith(HELD):
-        group = "frozen" if any(one.is_parameter for one in inside) else name
+        group = "frozen" if any(one.is_model_parameter for one in inside) else name
     cuts, at = contents.cuts.setdefault(name, []), 0
 
     def add_bytes_until(end: int) -> None:

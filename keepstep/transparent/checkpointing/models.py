@@ -44,6 +44,7 @@ class NamedTensor:
     paths: list[Path]
     position: ShardPosition | None = None
     is_trained: bool = False  # a weight that is being trained
+    is_secondary: bool = False  # see `secondary.py`
 
 
 class Models:
@@ -67,14 +68,15 @@ class Models:
         ]
         found = _holders(find_wrappers(with_wrappers()), trained)
         found = found or _holders(list(_modules_in(point.stack())), trained)
-        self._roots = [*map(weakref.ref, _outermost([*self._alive(), *found]))]
+        self._roots = [*map(weakref.ref, _outermost([*self.roots(), *found]))]
 
     def committed(self) -> None:
         """Call when the commit point of the last `note` becomes the one that a checkpoint would hold."""
         if self._stepping is not None and (optimizer := self._stepping()) is not None:
             self._committed, self._is_deferred = updated_by(optimizer), defers_update(optimizer)
 
-    def _alive(self) -> list[nn.Module]:
+    def roots(self) -> list[nn.Module]:
+        """Return the outermost modules, in the order of their first steps."""
         return [root for reference in self._roots if (root := reference()) is not None]
 
     def names(self, optimizers: Mapping[str, Optimizer]) -> tuple[list[NamedTensor], ExportNotes]:
@@ -139,7 +141,7 @@ class Models:
         """Return the models' distinct tensors. See `shardings.find_shards` for `rank`."""
         found: dict[object, tuple[ParameterShard, list[Path]]] = {}
         numbers: dict[int | None, int] = {}
-        for root in self._alive():
+        for root in self.roots():
             number = numbers.setdefault(None if shardings.is_virtual_stage(root) else id(root), len(numbers))
             for name, shard in _shards(root, _trained(optimizers), rank):
                 _, paths = found.setdefault((id(shard.key), shard.blocks), (shard, []))
@@ -173,6 +175,11 @@ class Models:
                 groups = outer._partition_parameters()[members.index(rank)]
                 return [parameter for group in groups for parameter in group["params"]], True
         return _parameters(optimizer), False
+
+
+def named_weights(key: str, module: nn.Module, notes: ExportNotes) -> list[NamedTensor]:
+    """Return this rank's part of any module, under a top-level `key`. Raises anything if a library has changed."""
+    return _with_state([(shard, [(key, name)]) for name, shard in _shards(module, [], None)], {}, notes)
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:

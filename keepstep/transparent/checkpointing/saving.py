@@ -23,6 +23,8 @@ from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.checkpointing.parts import StagedRank
+from keepstep.transparent.checkpointing.secondary import secondary_weights
+from keepstep.transparent.checkpointing.storage_history import StorageHistory
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
@@ -35,6 +37,10 @@ from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors import serialization
 
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
+_ONLY_ON_LOST_RANK = (
+    "it was lost before this save, and no survivor could name those that only it had, such as a weight average. "
+    "Export an earlier checkpoint, or resume and save again."
+)
 
 
 class SnapshotCheckpointer:
@@ -101,7 +107,13 @@ class SnapshotCheckpointer:
         return functools.partial(staged.part, self._control.directory)
 
     def _stage(
-        self, rank: int, record: CommitRecord | None, served_tensors: ServedTensors | None, *, copy: bool
+        self,
+        rank: int,
+        record: CommitRecord | None,
+        served_tensors: ServedTensors | None,
+        *,
+        copy: bool,
+        is_emergency: bool = False,
     ) -> StagedRank:
         """Pair `record` with this worker's tensors. Any thread. Raises CheckpointError."""
         tensors = self._script.tensors
@@ -110,7 +122,14 @@ class SnapshotCheckpointer:
         if problem := parts.missing_from(served_tensors, record):
             raise CheckpointError(problem)
         named, notes = self._models.names(tensors.mirrored_optimizers())
-        found = contents.split(served_tensors.pieces, tensors.layout, named, served_tensors.originals)
+        history = self._history()
+        for entry in secondary_weights(self._models, named, history, notes):
+            named.append(entry)
+            if is_emergency and not history.has_committed_value(entry.tensor):
+                notes.ahead += entry.paths
+        found = contents.split(
+            served_tensors.pieces, tensors.layout, named, served_tensors.originals, history.content
+        )
         notes.absent += found.absent
         pieces = stage(
             found.tensors,
@@ -127,6 +146,10 @@ class SnapshotCheckpointer:
             rank, record, pieces, {"cuts": found.cuts}, notes, serialization.to_bytes(served_tensors.values)
         )
 
+    def _history(self) -> StorageHistory:
+        assert self._record is not None
+        return StorageHistory(self._script.tensors, self._record.state.tensors)
+
     def _staged(
         self,
         rank: int,
@@ -138,6 +161,8 @@ class SnapshotCheckpointer:
     ) -> StagedRank:
         if stop_signal.script_was_signaled():
             raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
+        if rank != self._rank and self._history().lacks_tensors_of(record.state.tensors):
+            notes.problem = notes.problem or _ONLY_ON_LOST_RANK
         return StagedRank(
             rank=rank,
             lineage=self._session.machine.lineage.digest,
@@ -172,7 +197,9 @@ class SnapshotCheckpointer:
             if served_tensors is not None and parts.completes(served_tensors, record):
                 problem = parts.missing_from(served_tensors, record)
                 if not problem:
-                    part = self._stage(rank, record, served_tensors, copy=False).part(directory)
+                    part = self._stage(rank, record, served_tensors, copy=False, is_emergency=True).part(
+                        directory
+                    )
                     size_bytes = write_part(directory / name, part)
                     if not served_tensors.is_valid():  # the script runs until it needs a collective
                         raise CheckpointError("the script wrote a tensor while it was being saved")
@@ -186,6 +213,10 @@ class SnapshotCheckpointer:
             pieces, described, notes = copy_mirror(
                 self._session, rank, self._models, tensors.mirrored_optimizers(), shared, served
             )
+            if rank == self._rank:  # replaying a mirror gives only what the optimizers hold
+                named, _ = self._models.names(tensors.mirrored_optimizers())
+                for entry in secondary_weights(self._models, named, self._history(), notes):
+                    notes.absent += entry.paths
             return write_part(
                 directory / name, self._staged(rank, record, pieces, described, notes).part(directory)
             )

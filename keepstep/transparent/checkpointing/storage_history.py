@@ -1,0 +1,73 @@
+"""Tell from a commit point's snapshot which tensors training has changed, and what they held."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from keepstep.transparent.tensors import TensorState, pages
+from keepstep.transparent.tensors.layout import has_storage, local_of
+from keepstep.transparent.tensors.pages import StorageRow
+from keepstep.transparent.tensors.slots import StorageFlag
+
+
+def storage_id(tensor: Tensor) -> int:
+    """Identify the memory that a tensor shares with its views."""
+    local = local_of(tensor)
+    return id(local.untyped_storage() if has_storage(local) else tensor)
+
+
+class StorageHistory:
+    """This worker's storages as of its snapshot `tensor_pages`. Use it within `TensorState.served_tensors`."""
+
+    def __init__(self, tensors: TensorState, tensor_pages: Sequence[bytes]) -> None:
+        self._slots = tensors._served.slots
+        self._layout = tensors.layout
+        self._rows = pages.decode(tensor_pages).rows
+
+    def belongs_to_optimizer(self, tensor: Tensor) -> bool:
+        return self._layout is not None and storage_id(tensor) in self._layout.by_storage
+
+    def has_committed_value(self, tensor: Tensor) -> bool:
+        """Return whether a save gets the tensor as of the commit point, although the script has run on."""
+        local = local_of(tensor)
+        return (
+            not has_storage(local)
+            or not local.numel()
+            or self.belongs_to_optimizer(local)
+            or self._row(local) is not None
+        )
+
+    def may_have_changed(self, tensor: Tensor) -> bool:
+        """Return False only if a tensor is known to be as it was at the first commit point.
+
+        A snapshot stores a small CPU tensor by value and keeps no history of it.
+        """
+        local = local_of(tensor)
+        if not has_storage(local):  # a subclass, such as a quantized weight, wraps plain tensors
+            return any(
+                self.may_have_changed(inner) for inner in vars(local).values() if type(inner) is Tensor
+            )
+        row = self._row(local)
+        return local.untyped_storage().nbytes() > 0 and (row is None or not row.flags & StorageFlag.INITIAL)
+
+    def content(self, tensor: Tensor) -> Tensor | None:
+        """Return the bytes of a plain tensor's storage, if they are part of the snapshot."""
+        row = self._row(local_of(tensor))
+        if row is None or row.content is None or not row.size_bytes:
+            return None
+        return torch.frombuffer(bytearray().join(row.content), dtype=torch.uint8)
+
+    def lacks_tensors_of(self, tensor_pages: Sequence[bytes]) -> bool:
+        """Return whether another rank's snapshot has more storages that training writes in place."""
+        own, theirs = (
+            sum(bool(row.flags & StorageFlag.CHANGING) for row in rows.values())
+            for rows in (self._rows, pages.decode(tensor_pages).rows)
+        )
+        return theirs > own
+
+    def _row(self, local: Tensor) -> StorageRow | None:
+        entry = self._slots.find(local.untyped_storage())
+        return None if entry is None else self._rows.get(entry.slot)
