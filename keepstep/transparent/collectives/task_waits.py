@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from keepstep.transparent.collectives.connections.alignment import AlignmentCheck
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
-from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog
+from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog, LoggedCollective
 from keepstep.transparent.executor_tasks import FREE_WAIT_S, SubmitSite, tasks
 from keepstep.transparent.problems import Problem
 
@@ -35,36 +35,43 @@ class TaskWaiter:
     @property
     def has_work(self) -> bool:
         """Whether a task of this segment or one of their collectives is unfinished."""
-        return bool(tasks.busy_sites() or self._blocked_sites())
+        return bool(tasks.busy_sites() or self._pending_entries())
 
-    def _blocked_sites(self) -> set[SubmitSite]:
+    def _pending_entries(self) -> dict[LoggedCollective, SubmitSite]:
         with self._log.lock:
-            return {site for entry, site in self._log.task_entries.items() if self._log.holds(entry)}
+            return {entry: site for entry, site in self._log.task_entries.items() if self._log.holds(entry)}
 
     def wait(self) -> None:
         """Wait on a live rank, across recoveries."""
-        began_s = unblocked_s = time.monotonic()
+        began_s = time.monotonic()
+        unblocked_s = 0.0
         waited_s: dict[SubmitSite, float] = {}
         communicated: set[SubmitSite] = set()
+        # Those that were pending while there was time left. A task may go on issuing others for ever.
+        awaited: set[LoggedCollective] = set()
         has_recovered = self._alignment.is_task_ahead = False
         try:
             while self._log.retains and not (self._gives_up() or self._alignment.is_task_ahead):
                 now_s = time.monotonic()
                 has_recovered |= self._issuer.is_recovering()
-                busy = tasks.busy_sites()
-                blocked = self._blocked_sites()
-                if blocked:
-                    unblocked_s = now_s
-                elif has_recovered:
-                    if not busy or now_s - unblocked_s > REPEATED_TASK_S:
-                        break
-                elif all(now_s - began_s >= site.wait_limit_s for site in busy):
+                sites = tasks.busy_sites()
+                pending = self._pending_entries()
+                sites.update(pending.values())
+                if has_recovered:
+                    has_time = bool(sites) and unblocked_s < REPEATED_TASK_S
+                else:
+                    has_time = any(now_s - began_s < site.wait_limit_s for site in sites)
+                if has_time:
+                    awaited = set(pending)
+                elif awaited.isdisjoint(pending):
                     break
-                communicated |= blocked
+                communicated.update(pending.values())
                 # While a task computes, it may yet issue what the peers wait for.
-                self._alignment.at_commit_point = bool(blocked)
+                self._alignment.at_commit_point = bool(pending)
                 _pause(began_s)
-                waited_s.update(dict.fromkeys(busy | blocked, time.monotonic() - began_s))
+                if awaited.isdisjoint(self._pending_entries()):
+                    unblocked_s += time.monotonic() - now_s
+                waited_s.update(dict.fromkeys(sites, time.monotonic() - began_s))
         finally:
             self._alignment.at_commit_point = False
         for site, spent_s in () if has_recovered else waited_s.items():

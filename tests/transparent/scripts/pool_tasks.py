@@ -1,6 +1,6 @@
 """Thread pools average the loss on a gloo group of their own, which steers the training, and append to a log.
 
-With --late, some tasks wait for a later step, on one rank or on both.
+With --late, some tasks wait for a later step, on one rank or on both, and one communicates until then.
 """
 
 import argparse
@@ -52,6 +52,13 @@ def count_ranks(after):
     return count.item()
 
 
+def poll_until(event):
+    is_set = torch.zeros(1)
+    while not is_set.item():
+        dist.all_reduce(is_set.fill_(event.is_set()), group=late_group)
+    return count_ranks(None)
+
+
 if args.device == "cuda":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if args.device == "cuda" else "gloo")
@@ -76,7 +83,10 @@ for step in range(args.steps):
     if args.late and step in (3, 7):
         released = threading.Event()
         counted = background.submit(count_ranks, released if rank == 0 or step == 7 else None)
-    elif args.late and step in (5, 9):
+    elif args.late and step == 11:
+        released = threading.Event()
+        counted = background.submit(poll_until, released)
+    elif args.late and step in (5, 9, 12):
         released.set()
         assert counted.result() == 2
 logs.shutdown()
