@@ -46,7 +46,7 @@ class Integration:
 
     Attributes:
         name: The library's name for users.
-        distributions: The names under which pip installs it. Empty for a module of the standard library.
+        distributions: The names under which pip installs it. Empty if no version matters, as for the standard library.
         tested: The releases that the tests run, such as "0.32". Others keep each adapter whose targets they have.
         purpose: One sentence for the manual.
         declare: Registers what goes by name alone, such as snapshot rules and exemptions. It runs before the script,

@@ -7,29 +7,35 @@ from keepstep.transparent.census.exemptions import exempt, exempt_first_use, exe
 from keepstep.transparent.snapshot.declared_types import Treatment, declare_types
 
 _CONSOLE = "console output"
-_CONNECTIONS = "connection pools and caches of file listings"
 _SYMBOLIC = "caches of the expressions that the compiler builds"
+# Exempting a whole package holds for any of its versions.
+_EXEMPT_PACKAGES = {
+    "colorama": _CONSOLE,
+    "filelock": "locks that this process holds",
+    "fsspec": "connection pools and caches of file listings",
+    "google.protobuf": "message classes, built on first use",
+    "httpx": "connection pools",
+    "mpmath": _SYMBOLIC,
+    "psutil": "measurements of this process",
+    "rich": _CONSOLE,
+    "sympy": _SYMBOLIC,
+    "tqdm": _CONSOLE,
+    "typing_extensions": "caches of type expressions",
+}
 
 
-def _exempting(name: str, distribution: str, target: str, reason: str) -> Integration:
-    """Return an integration that only exempts the package or variable `target` from the census."""
-    return Integration(
-        name=name,
-        distributions=(distribution,),
-        tested=(),
-        purpose=f"The census ignores {reason}.",
-        declare=lambda: exempt(target, reason),
-    )
-
-
-def _declare_tqdm() -> None:
-    exempt("tqdm", _CONSOLE)
+def _declare_utilities() -> None:
+    for package, reason in _EXEMPT_PACKAGES.items():
+        exempt(package, reason)
     exempt_first_use("tqdm.std.TqdmDefaultWriteLock")
-
-
-def _declare_fsspec() -> None:
-    exempt("fsspec", _CONNECTIONS)
     declare_types(Treatment.PROCESS_LOCAL, "fsspec.spec.AbstractFileSystem")
+
+
+def _declare_transformers() -> None:
+    exempt(
+        "transformers.conversion_mapping._checkpoint_conversion_mapping_cache",
+        "a table, built at the first save",
+    )
 
 
 def _declare_lightning() -> None:
@@ -38,18 +44,11 @@ def _declare_lightning() -> None:
 
 INTEGRATIONS = (
     Integration(
-        name="tqdm",
-        distributions=("tqdm",),
-        tested=("4.70",),
-        purpose="The census ignores console output.",
-        declare=_declare_tqdm,
-    ),
-    Integration(
-        name="fsspec",
-        distributions=("fsspec",),
+        name="Utility libraries",
+        distributions=(),
         tested=(),
-        purpose="Lets a replacement keep its own file systems and their connections.",
-        declare=_declare_fsspec,
+        purpose=f"The census ignores the caches and consoles of {', '.join(_EXEMPT_PACKAGES)}.",
+        declare=_declare_utilities,
     ),
     Integration(
         name="Lightning",
@@ -58,19 +57,11 @@ INTEGRATIONS = (
         purpose="The census ignores which warnings were shown.",
         declare=_declare_lightning,
     ),
-    _exempting(
-        "Transformers",
-        "transformers",
-        "transformers.conversion_mapping._checkpoint_conversion_mapping_cache",
-        "a table that the first save builds",
+    Integration(
+        name="Transformers",
+        distributions=("transformers",),
+        tested=("5.27",),
+        purpose="The census ignores a table that the first save builds.",
+        declare=_declare_transformers,
     ),
-    _exempting("Rich", "rich", "rich", _CONSOLE),
-    _exempting("Colorama", "colorama", "colorama", _CONSOLE),
-    _exempting("SymPy", "sympy", "sympy", _SYMBOLIC),
-    _exempting("mpmath", "mpmath", "mpmath", _SYMBOLIC),
-    _exempting("Protobuf", "protobuf", "google.protobuf", "message classes that are built on first use"),
-    _exempting("HTTPX", "httpx", "httpx", "connection pools"),
-    _exempting("filelock", "filelock", "filelock", "the locks that a process holds"),
-    _exempting("psutil", "psutil", "psutil", "measurements of the process"),
-    _exempting("typing_extensions", "typing_extensions", "typing_extensions", "caches of type expressions"),
 )
