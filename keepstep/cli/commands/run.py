@@ -74,7 +74,7 @@ def _run_inside_wrapper(chosen: Mapping[str, str], words: list[str]) -> int:
     job = WrappedJob()
     subcommand = job.context.subcommand
     try:
-        flags = job.flags(chosen)
+        flags = job.flags(chosen, words, warn)
         if subcommand == "controller" and "virtual_local_rank" in flags:
             raise UsageError("--virtual-local-rank needs keepstep run on every node")
     except UsageError:

@@ -77,6 +77,7 @@ def run_wrapped(
             context = WrapperContext(
                 subcommand=subcommand,
                 flags=_flags(given, settings),
+                words=[variable_digest("", word) for word in words[1:]],
                 directory=os.getcwd(),
                 folder=folder,
                 prefix=sys.prefix,

@@ -26,6 +26,7 @@ class WrapperContext:
     Attributes:
         subcommand: "run" or "controller".
         flags: The user's options by key, with absolute paths.
+        words: The `variable_digest` of each word of the command.
         directory: The wrapper's working directory.
         folder: The wrapper's private directory. It is missing on other machines, which srun may reach.
         prefix: The wrapper's Python environment.
@@ -36,6 +37,7 @@ class WrapperContext:
 
     subcommand: str
     flags: dict[str, str]
+    words: list[str]
     directory: str
     folder: str
     prefix: str

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -150,3 +151,11 @@ def test_hidden_stdout_is_mentioned_once(job):
     start(job, f"{INNER} --nproc-per-node 3 --no-python sh -c 'echo loss $RANK'")
     assert job.exit_codes() == [0], job.output
     assert job.output.count("--tee 1") == 1 and "loss 0" in job.output and "loss 1" not in job.output
+
+
+def test_sweep_that_skips_a_finished_job_gives_the_next_its_own_checkpoints(job, tmp_path):
+    sweep = f"for seed in $SEEDS; do {INNER} --no-python echo --seed $seed; done"
+    start(job, sweep, "--checkpoint-dir", "ck", SEEDS="1 2").wait(120)
+    start(job, sweep, "--checkpoint-dir", "ck", "--resume-with-changes", SEEDS="2 3").wait(120)
+    assert job.exit_codes() == [0, 0], job.output
+    assert re.findall(r"/(ck\S*) has no checkpoint", job.output)[-2:] == ["ck-2", "ck-3"], job.output

@@ -1,0 +1,186 @@
+"""Choose among DIR, DIR-2, ... the checkpoint directory of a job that a wrapped command starts.
+
+A sweep that skips its finished jobs starts the others in another order each time. So a directory records its job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import glob
+import hashlib
+import itertools
+import json
+import mmap
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.checkpoint import layout
+from keepstep.core.checkpoints.types import CHANGES_FLAG
+from keepstep.errors import UsageError
+from keepstep.inputs.files import read_text
+from keepstep.inputs.secret_values import conceal
+from keepstep.ledger.checkpoint_progress import read_progress
+from keepstep.ledger.checkpoints import list_checkpoints
+
+RECORD = "command.json"
+_MAX_BYTES = 1 << 20
+_DAMAGE = (OSError, UsageError, ValueError, LookupError, TypeError, RecursionError)
+_SETTINGS_SUFFIXES = (".json", ".toml", ".yaml", ".yml")
+_LENGTH_OPTION = re.compile(r"(.*[.])?-*((max|num|n|total|train)[-_])*(steps|epochs|iters|iterations)(=.*)?")
+
+
+@dataclass(frozen=True, slots=True)
+class JobCommand:
+    """What tells a command's jobs apart.
+
+    Attributes:
+        script: Its file or module name. None if only a checkpoint of release 0.3.0 or earlier describes the job.
+        arguments: The script's arguments, without secrets.
+        details: Digests of its working directory, its configuration files and the variables that the command has
+            set. Some of these change from run to run, so they only decide between jobs with equal arguments.
+    """
+
+    script: str | None
+    arguments: list[str]
+    details: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, words: Sequence[str], directory: str, variables: Mapping[str, str]) -> JobCommand:
+        """Describe the job that runs `words` in `directory`, which is relative to where Keepstep was started."""
+        details = [directory, words[0], *(f"{name}={value}" for name, value in variables.items())]
+        for word in words:
+            if word.endswith(_SETTINGS_SUFFIXES):
+                with contextlib.suppress(*_DAMAGE):
+                    details.append(read_text(Path(word.rpartition("=")[2]), limit_bytes=_MAX_BYTES))
+        # 24 bits are enough to notice a change, and too few to identify a secret.
+        digests = frozenset(hashlib.sha256(os.fsencode(text)).hexdigest()[:6] for text in details)
+        arguments = [conceal(option, word) for option, word in itertools.pairwise(words)]
+        return cls(os.path.basename(words[0]), arguments, digests)
+
+    def matches(self, other: JobCommand) -> bool:
+        """Whether this recorded job has the script and the arguments of `other`."""
+        if self.script is not None:
+            return (self.script, self.arguments) == (other.script, other.arguments)
+        # Checkpoints conceal secrets in another way.
+        return len(self.arguments) == len(other.arguments) and all(
+            old == new or "<hidden " in old + new
+            for old, new in zip(self.arguments, other.arguments, strict=True)
+        )
+
+    def without_length(self) -> JobCommand:
+        """Return the job without options such as `--max-steps 100`."""
+        arguments = [
+            word
+            for option, word in itertools.pairwise(["", *self.arguments])
+            if not _LENGTH_OPTION.fullmatch(word)
+            and not (_LENGTH_OPTION.fullmatch(option) and "=" not in option)
+        ]
+        return dataclasses.replace(self, arguments=arguments)
+
+    def record(self, directory: Path) -> None:
+        """Make `directory` this job's. A controller may have no access, and its only job needs no record."""
+        body = {"script": self.script, "arguments": self.arguments, "details": sorted(self.details)}
+        with contextlib.suppress(OSError):
+            directory.mkdir(parents=True, exist_ok=True)
+            layout.write_atomically(directory / RECORD, json.dumps(body).encode() + b"\n")
+
+
+def numbered(first: Path, number: int) -> Path:
+    """Return DIR, DIR-2 and so on."""
+    return first if number == 1 else Path(f"{first}-{number}")
+
+
+def choose_number(
+    first: Path,
+    job: JobCommand,
+    *,
+    position: int,
+    with_changes: bool,
+    claim: Callable[[int], bool],
+    warn: Callable[[str], None],
+) -> int:
+    """Return the number of the job's directory.
+
+    Args:
+        position: The job's place among those that the command has started in this run, from 1.
+        claim: Reserves a number, unless another job of this run has it.
+
+    Raises:
+        UsageError: If the job could be a new one as well as a changed one.
+    """
+    suffixes = (
+        path.name.removeprefix(f"{first.name}-") for path in first.parent.glob(f"{glob.escape(first.name)}-*")
+    )
+    numbers = {1, *(int(suffix) for suffix in suffixes if suffix.isdecimal())}
+    # Jobs are numbered without gaps, so a directory such as DIR-2024 is the user's, unless it has a record.
+    owners = {
+        number: owner
+        for number in numbers
+        if (number <= position or number - 1 in numbers or os.path.exists(numbered(first, number) / RECORD))
+        and (owner := _owner(numbered(first, number))) is not None
+    }
+
+    def distance(number: int) -> tuple[int, bool, int]:
+        return len(owners[number].details ^ job.details), number != position, number
+
+    is_alone = position == 1 and owners.keys() == {1}
+    for number in sorted((number for number in owners if owners[number].matches(job)), key=distance):
+        differs = owners[number].script is not None and owners[number].details != job.details
+        if (is_alone or not (differs and _is_finished(numbered(first, number)))) and claim(number):
+            return number
+    if is_alone and _continues(first, owners[1], job, with_changes=with_changes) and claim(1):
+        return 1
+    number = next(number for number in itertools.count(position) if number not in owners and claim(number))
+    if number != position:
+        warn(
+            f"warning: no checkpoint directory belongs to this script and its arguments, so it starts in "
+            f"{numbered(first, number)}. To continue another job with changes, give its directory to "
+            f"`keepstep run --checkpoint-dir DIR {CHANGES_FLAG} SCRIPT`"
+        )
+    return number
+
+
+def _continues(directory: Path, owner: JobCommand, job: JobCommand, *, with_changes: bool) -> bool:
+    """Whether a job with other arguments is the only earlier one, changed. Raises UsageError if that is unclear."""
+    if not _is_finished(directory):  # so no sweep has skipped it
+        return True
+    if owner.without_length().matches(job.without_length()):
+        return True
+    if with_changes and owner.script in (None, job.script):
+        raise UsageError(
+            f"{directory} belongs to a finished job with other arguments. If this is another job, start it "
+            f"without {CHANGES_FLAG}. To continue the finished one, give the script itself to keepstep run"
+        )
+    return False
+
+
+def _is_finished(directory: Path) -> bool:
+    return (progress := read_progress(directory)) is not None and progress.state == "finished"
+
+
+def _owner(directory: Path) -> JobCommand | None:
+    with contextlib.suppress(*_DAMAGE):
+        body = json.loads(read_text(directory / RECORD, limit_bytes=_MAX_BYTES))
+        return JobCommand(str(body["script"]), list(map(str, body["arguments"])), frozenset(body["details"]))
+    with contextlib.suppress(OSError):
+        for checkpoint in list_checkpoints(directory):
+            with contextlib.suppress(*_DAMAGE):
+                return JobCommand(None, _saved_arguments(directory / checkpoint.name))
+    return None
+
+
+def _saved_arguments(checkpoint: Path) -> list[str]:
+    """Read the script's arguments without torch. Both modes store them as JSON within a rank's state file."""
+    with (
+        open(checkpoint / layout.state_file(0), "rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+    ):
+        # The script's own values, which may hold any text, come first.
+        if (start := data.rfind(b'"arguments":')) < 0:
+            raise ValueError(f"{checkpoint} has no arguments")
+        text = data[start : start + _MAX_BYTES].decode(errors="replace").partition(":")[2]
+    return list(map(str, json.JSONDecoder().raw_decode(text.lstrip())[0]))

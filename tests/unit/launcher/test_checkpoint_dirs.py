@@ -1,0 +1,74 @@
+"""Each job of a wrapped command finds its own checkpoint directory, in whichever order the jobs start."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from keepstep.core.checkpoints.types import TrainingProgress
+from keepstep.errors import UsageError
+from keepstep.launcher.wrapping.checkpoint_dirs import RECORD, JobCommand, choose_number, numbered
+from keepstep.ledger.checkpoint_progress import write_progress
+
+
+def job(arguments="", **variables):
+    return JobCommand.of(["train.py", *arguments.split()], ".", variables)
+
+
+def sweep(folder, *jobs, last="ended", with_changes=False):
+    """Return the jobs' numbers. All but the last one finish."""
+    numbers = []
+    for position, command in enumerate(jobs, 1):
+        number = choose_number(
+            folder / "ck",
+            command,
+            position=position,
+            with_changes=with_changes,
+            claim=lambda number: number not in numbers,
+            warn=print,
+        )
+        numbers.append(number)
+        command.record(directory := numbered(folder / "ck", number))
+        write_progress(
+            directory, TrainingProgress(state=last if position == len(jobs) else "finished"), "run"
+        )
+    return numbers
+
+
+@pytest.mark.parametrize("with_changes", [False, True])
+@pytest.mark.parametrize("seeded", [lambda seed: job(f"--seed {seed}"), lambda seed: job(SEED=str(seed))])
+def test_skipped_jobs_keep_their_directories(tmp_path, seeded, with_changes):
+    assert sweep(tmp_path, seeded(1), seeded(2)) == [1, 2]
+    assert sweep(tmp_path, seeded(2), seeded(3), last="finished", with_changes=with_changes) == [2, 3]
+    assert sweep(tmp_path, seeded(4), with_changes=with_changes) == [4]
+
+
+def test_equal_jobs_keep_their_order(tmp_path):
+    assert sweep(tmp_path, job(), job()) == sweep(tmp_path, job(), job()) == [1, 2]
+
+
+def test_only_job_can_be_changed_and_extended(tmp_path):
+    sweep(tmp_path, job("--lr 1 --steps 5"))
+    assert sweep(tmp_path, job("--lr 2 --steps 5"), last="finished", with_changes=True) == [1]
+    assert sweep(tmp_path, job("--lr 2 --steps 9"), last="finished", with_changes=True) == [1]
+    assert sweep(tmp_path, job("--lr 2 --steps 9", STARTED="noon")) == [1]
+
+
+def test_next_job_is_not_taken_for_a_change_of_the_finished_one(tmp_path):
+    sweep(tmp_path, job("--seed 1"), last="finished")
+    with pytest.raises(UsageError, match="finished job with other arguments"):
+        sweep(tmp_path, job("--seed 2"), with_changes=True)
+    assert sweep(tmp_path, job("--seed 2")) == [2]
+
+
+def test_record_has_no_secrets(tmp_path):
+    sweep(tmp_path, job("--token hunter2 --api-key=hunter2", PASSWORD="hunter2"))
+    assert "hunter2" not in (tmp_path / "ck" / RECORD).read_text()
+
+
+def test_directories_of_release_0_3_0_are_found_by_their_checkpoints(tmp_path):
+    with tarfile.open(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    for number, name in enumerate(["transparent-ddp", "transparent-fsdp", "model-aware"], 1):
+        (tmp_path / name / "checkpoints").rename(numbered(tmp_path / "ck", number))
+    assert sweep(tmp_path, job("fsdp"), job(), job("hsdp"), job("ddp")) == [2, 3, 4, 1]
