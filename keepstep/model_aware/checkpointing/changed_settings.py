@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing.hyperparameters import DERIVED_KEYS, Hyperparameters
 from keepstep.model_aware.checkpointing.value_merge import ValueChange, holds_data, is_equal, merge, summarize
+from keepstep.model_aware.loaders.epoch_split import EpochResize
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.diverged import Diverged
 from keepstep.model_aware.state.registry import Protected
@@ -60,13 +61,16 @@ class ScriptSettings:
         self.applied: list[str] = []
         self.ignored: list[str] = []
 
-    def resume(self, encoded: bytes, *, apply: bool, resized: bool = False) -> None:
+    def resume(
+        self, encoded: bytes, *, apply: bool, resized: bool = False, epochs: EpochResize | None = None
+    ) -> None:
         """Compare with a checkpoint's setup. Call it once, after the checkpoint is loaded.
 
         Args:
             encoded: The stored setup. Checkpoints of release 0.2.0 have none.
             apply: Whether the new settings take effect.
             resized: Whether the world size has changed, so that per-rank values are expected to differ.
+            epochs: How the epochs have changed with it. Schedules follow them even without `apply`.
 
         Raises:
             UsageError: If a change is to be applied but cannot be.
@@ -88,6 +92,11 @@ class ScriptSettings:
             self.ignored += [
                 f"{text}, which affects only what is not registered" for text in saved_inputs.changes(inputs)
             ]
+        if epochs is not None and old["schedulers"] == new["schedulers"]:
+            old["hyperparameters"], fitted = self._hyperparameters.fit_to_epochs(
+                old["hyperparameters"], new["hyperparameters"], epochs
+            )
+            self.applied += fitted
         self._merge_hyperparameters(old, apply=apply)
         for name, value in self._objects.items():
             if not is_equal(old["values"][name], new["values"][name]):

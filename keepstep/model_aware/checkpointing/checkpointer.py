@@ -81,7 +81,12 @@ class Checkpointer:
                 )
                 load_part(resized or reader, session.protected, self._recorder, self._replicas, set_position)
                 setup = SavedRankState.from_bytes((resized or reader).blob(VALUES_BLOB)).setup
-                settings.resume(setup, apply=control.applies_changes, resized=resized is not None)
+                settings.resume(
+                    setup,
+                    apply=control.applies_changes,
+                    resized=resized is not None,
+                    epochs=None if self._cursor is None else self._cursor.epoch_resize,
+                )
             except UsageError as error:
                 misfit = "does not fit this script"
                 if saved_ranks != session.world_size:

@@ -14,7 +14,9 @@ from torch.optim import SGD, Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, ReduceLROnPlateau
 
 from keepstep.errors import UsageError
+from keepstep.model_aware.checkpointing import schedule_length
 from keepstep.model_aware.checkpointing.value_merge import ABSENT, ValueChange, is_equal, merge
+from keepstep.model_aware.loaders.epoch_split import EpochResize
 from keepstep.model_aware.state.containers import IMMUTABLE, copy_state
 from keepstep.model_aware.state.optimizers import load_group
 from keepstep.model_aware.state.registry import Protected
@@ -136,6 +138,42 @@ class Hyperparameters:
             for key in saved[name].keys() - merged[name].keys():
                 optimizer.param_groups[index].pop(key, None)
         return [change.describe() for change in self.differences(saved, merged)]
+
+    def fit_to_epochs(self, old: States, new: States, resize: EpochResize) -> tuple[States, list[str]]:
+        """Resize the loaded schedules that follow the length of an epoch. Raises UsageError, like `apply`.
+
+        Returns:
+            The setup that is then in effect, and what has changed.
+        """
+        fitted = dict(old)
+        positions = list(map(_position, self._schedulers))
+        moved = list(positions)
+        stepped = {name: item for name, item in self._named.items() if item in self._schedulers}
+        functions = []
+        for index, (name, scheduler) in enumerate(stepped.items()):
+            position = positions[index]
+            if not schedule_length.counts_batches(position, resize):
+                continue
+            if schedule_length.has_resized_function(scheduler, position, resize):
+                functions.append(name)
+            setup = schedule_length.with_new_lengths(old[name], new[name])
+            if setup is not None or name in functions:
+                fitted[name] = setup or old[name]
+                moved[index] = schedule_length.moved_position(position, resize)
+        if moved == positions and not self.differences(old, fitted):
+            return old, []
+        saved = self.states()
+        # A script's old function is gone, so the saved state stands in for the replay of its schedule.
+        replayed = [(moved if name in functions else positions)[index] for index, name in enumerate(stepped)]
+        expected = self._stepped(old, replayed)
+        for name in functions:
+            expected[name] = saved[name]
+            for group, (optimizer, _) in self._groups.items():
+                if optimizer is stepped[name].optimizer:
+                    expected[group]["lr"] = saved[group]["lr"]
+        merged = merge(ValueChange((), expected, self._stepped(fitted, moved), saved), _resolve)
+        self._restore(merged)
+        return fitted, [change.describe() for change in self.differences(saved, merged)]
 
     def _check_structure(self, change: ValueChange) -> None:
         (optimizer, _), key = self._groups.get(change.path[0], (None, 0)), change.path[-1]

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from keepstep.model_aware.loaders.epoch_split import RESIZABLE
+from keepstep.model_aware.loaders.epoch_split import RESIZABLE, EpochResize
 
 
 class DataCursor(ABC):
@@ -16,12 +16,14 @@ class DataCursor(ABC):
         communicates: `next_batch` and `deliver` may run collectives, so all ranks must call them together.
         replayable: A retried step can reuse the fetched batches instead of restoring the position.
         generators: The random generators whose state is part of the position.
+        epoch_resize: Set by `resized` if an epoch now has another number of batches.
     """
 
     loader: Any
     communicates = False
     replayable = True
     generators: Sequence[Any] = ()
+    epoch_resize: EpochResize | None = None
 
     @abstractmethod
     def next_batch(self) -> Any:

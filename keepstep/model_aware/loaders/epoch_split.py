@@ -42,6 +42,10 @@ class EpochSplit(NamedTuple):
         last = samples % self.global_batch
         return samples - last + (max(last, self.shards) if last and not self.drop_last else 0)
 
+    def batch_count(self, samples: int) -> int:
+        """Return how many batches each shard reads of `samples` remaining ones."""
+        return -(-self.length(samples) // self.global_batch)
+
     def batches(self, order: list[int], shard: int) -> Iterator[Any]:
         """Yield the batches of one shard of `order`. Padding repeats its first indices."""
         length = self.length(len(order))
@@ -50,6 +54,37 @@ class EpochSplit(NamedTuple):
         for start in range(0, length, self.global_batch):
             batch = order[start + shard : min(start + self.global_batch, length) : self.shards]
             yield batch if self.batched else batch[0]
+
+
+class EpochResize(NamedTuple):
+    """A resume that has changed the number of batches in an epoch.
+
+    Attributes:
+        old_done: The batches before the position, had all epochs been of the saved length.
+        new_done: The same for the new length.
+        new_total: The batches of all epochs at the new length, or None if the loop has no last epoch.
+    """
+
+    epoch: int
+    old_done: int
+    new_done: int
+    new_total: int | None
+
+    @classmethod
+    def between(
+        cls, old: EpochSplit, new: EpochSplit, *, epoch: int, offset: int, epochs: int | None
+    ) -> EpochResize | None:
+        """Describe a change after `offset` samples of `epoch`. Returns None if the length stays the same."""
+        old_length = old.batch_count(old.samples)
+        new_length = new.batch_count(new.samples)
+        if old_length == new_length:
+            return None
+        return cls(
+            epoch=epoch,
+            old_done=(epoch + 1) * old_length - old.batch_count(old.samples - offset),
+            new_done=(epoch + 1) * new_length - new.batch_count(new.samples - offset),
+            new_total=None if epochs is None else epochs * new_length,
+        )
 
 
 class GlobalBatchSampler(Sampler[list[int]]):
@@ -92,7 +127,7 @@ class GlobalBatchSampler(Sampler[list[int]]):
         return self.split.batches(epoch_order(self), self.rank)
 
     def __len__(self) -> int:
-        return -(-self.split.length(len(self.dataset)) // self.global_batch_size)
+        return self.split.batch_count(len(self.dataset))
 
 
 def _iterates_as(sampler: Any, kind: type[Sampler[Any]]) -> bool:

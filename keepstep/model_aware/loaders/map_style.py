@@ -19,6 +19,7 @@ from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.epoch_split import (
     RESIZABLE,
+    EpochResize,
     EpochSplit,
     epoch_order,
     sharding_sampler,
@@ -330,6 +331,9 @@ class Cursor(DataCursor):
         saved = self._verified_split(state, [saved] if saved else _likely_splits(split, shards))
         offset = min(offset + state["batch"] * saved.global_batch, split.samples)
         log(_describe_rest(state["epoch"], split.samples - offset, saved, split))
+        self.epoch_resize = EpochResize.between(
+            saved, split, epoch=state["epoch"], offset=offset, epochs=self.epochs
+        )
         fresh = {"batch": 0, "trail": 0, "started": False, "seed": None, "seed_is_older": False}
         return state | fresh | {"offset": offset, "split": tuple(split)}
 

@@ -51,3 +51,12 @@ def test_four_ranks_go_to_three_and_back_within_an_epoch(tmp_path, arguments):
 def test_survivor_saves_the_last_update_of_a_zero_optimizer_that_steps_second(tmp_path):
     run(tmp_path / "0", ("ddp", "zero"), 12, *NO_REPLACEMENT, ranks=2, faults=["rank=1,step=7,at=block_end"])
     assert [entry.step for entry in list_checkpoints(tmp_path / "saved")] == [8]
+
+
+def test_schedules_end_with_the_last_epoch_after_shrinking_and_growing(tmp_path):
+    saving = ("--checkpoint-dir", str(tmp_path / "saved"), "--checkpoint-every", "7steps")
+    for number, (ranks, until) in enumerate([(2, 8), (1, 22), (2, 100)]):
+        script = (str(Path(SCRIPT).with_name("epoch_schedules.py")), str(until))
+        job = jobs.run_job(tmp_path / str(number), script, options=saving, ranks=ranks, timeout_s=300)
+        assert job.status == 0, job.output + job.worker_log()
+    assert "positions 30 30 of 30, linear rate 0.0\n" in job.output, job.output

@@ -6,6 +6,7 @@ from torch.optim import lr_scheduler as schedulers
 
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing.changed_settings import ScriptSettings
+from keepstep.model_aware.loaders.epoch_split import EpochResize, EpochSplit
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import serialization
 
@@ -58,9 +59,9 @@ class Script:
                 scheduler.step(*metric)
         return self
 
-    def resume(self, old, *, apply=True, has_setup=True):
+    def resume(self, old, *, apply=True, has_setup=True, epochs=None):
         self.protected.load_values(serialization.from_bytes(serialization.to_bytes(old.protected.values())))
-        self.settings.resume(old.settings.encoded if has_setup else b"", apply=apply)
+        self.settings.resume(old.settings.encoded if has_setup else b"", apply=apply, epochs=epochs)
         return self
 
     @property
@@ -155,3 +156,39 @@ def test_only_plain_values_that_training_left_alone_are_replaced():
     ]
     assert ignored == ["values.seen was 1 and is 2 in the setup, but it is training state"]
     assert "hunter" not in str(applied)
+
+
+SIZED = {
+    name: SCHEDULES[name] for name in SCHEDULES if name not in ("none", "lambda", "exponential", "two")
+} | {
+    "linear function": lambda opt, n: [schedulers.LambdaLR(opt, lambda step: max(0, 1 - step / n))],
+    "late decay": lambda opt, n: [schedulers.LambdaLR(opt, lambda step: min(1, max(0, 9 - 9 * step / n)))],
+}
+
+
+def resize(old_ranks, new_ranks):
+    """Describe a resize after 32 of 80 samples, in the second of three epochs."""
+    splits = [EpochSplit(80, ranks, 4 * ranks, False, "pad") for ranks in (old_ranks, new_ranks)]
+    return EpochResize.between(*splits, epoch=1, offset=32, epochs=3)
+
+
+@pytest.mark.parametrize("name", SIZED)
+@pytest.mark.parametrize(("old_ranks", "ranks"), [(2, 1), (1, 2), (2, 3)])
+@pytest.mark.parametrize("apply", [False, True])
+def test_schedule_ends_with_the_last_epoch_after_a_resize(name, old_ranks, ranks, apply):
+    length, remaining = {1: (60, 32), 2: (30, 16), 3: (21, 11)}[ranks]
+    old = Script(SIZED[name], length=60 // old_ranks).train(28 // old_ranks)
+    new = Script(SIZED[name], length=length).resume(old, apply=apply, epochs=resize(old_ranks, ranks))
+    reference = Script(SIZED[name], length=length).train(length - remaining)
+    assert new.group["lr"] == reference.group["lr"] and not new.settings.ignored
+    later = Script(SIZED[name], length=length).resume(new, apply=False)
+    assert later.changes == ([], [])
+    assert later.train(remaining).protected.values() == reference.train(remaining).protected.values()
+
+
+@pytest.mark.parametrize("name", [*SIZED, "lambda"])
+def test_resize_keeps_a_schedule_of_fixed_length_and_the_saved_rate(name):
+    schedule = (SCHEDULES | SIZED)[name]
+    old = Script(schedule, length=100).train(14)
+    new = Script(schedule, length=100, lr=0.05).resume(old, apply=False, epochs=resize(2, 1))
+    assert not new.settings.applied and new.protected.values() == old.protected.values()
