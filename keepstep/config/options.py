@@ -27,6 +27,7 @@ from keepstep.config.settings import (
     FAILURE_GRACE_S,
     SETTINGS,
     SIGNAL_GRACE_S,
+    STOP_SIGNALS,
     failover_settings,
     resolve,
 )
@@ -261,6 +262,7 @@ def _checkpoints(
         return None
     if settings["mode"] == "observe":
         raise UsageError("--checkpoint-dir cannot be used with --mode observe, which never changes a job")
+    stop_signals = {*STOP_SIGNALS, *settings["signals_to_handle"]}
     return CheckpointSpec(
         directory=str(directory / settings["checkpoint_dir"]),
         run=secrets.token_hex(3),
@@ -269,6 +271,7 @@ def _checkpoints(
         keep=settings["checkpoint_keep"],
         timeout_s=settings["checkpoint_timeout"],
         apply_changes=settings["resume_with_changes"],
+        signals=tuple(sorted(number.name for number in stop_signals)),
     )
 
 

@@ -9,6 +9,7 @@ import enum
 import hashlib
 from collections.abc import Mapping
 from dataclasses import field
+from typing import Literal
 
 from keepstep.core.message import message
 
@@ -56,6 +57,10 @@ class Lineage:
         return tuple(reversed(self.tail))
 
 
+# Those since the script first started, since the snapshot, or since the previous run was stopped.
+OwnSavesSince = Literal["start", "snapshot", "stop"]
+
+
 @message("Generation")
 class Generation:
     """A numbered assignment of ranks to workers.
@@ -68,6 +73,7 @@ class Generation:
         store: The node whose agent hosts this generation's rendezvous store.
         checkpoint: The checkpoint that the members of a fresh generation load; empty to start at step 0.
         start_step: The committed steps with which the last fresh generation began.
+        own_saves_since: With a snapshot, which of the script's own checkpoints may replace it. None: no checkpoint.
     """
 
     number: int
@@ -78,6 +84,7 @@ class Generation:
     store: str = ""
     checkpoint: str = ""
     start_step: int = 0
+    own_saves_since: OwnSavesSince | None = None
 
     @property
     def members(self) -> tuple[int, ...]:

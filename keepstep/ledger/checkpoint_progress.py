@@ -51,6 +51,8 @@ def read_progress(directory: Path) -> TrainingProgress | None:
             state=str(body["state"]),
             trained_s=float(body["trained_s"]),
             losses=int(body["losses"]),
+            checkpoint=str(body["checkpoint"]) if body.get("checkpoint") else None,
+            ended_by=str(body["ended_by"]) if body.get("ended_by") else None,
         )
     except _DAMAGE:
         return None

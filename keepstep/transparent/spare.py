@@ -137,7 +137,7 @@ def await_restart() -> None:
     rank_environment.await_final()
     generation, spec = waiter.generation, waiter.welcome and waiter.welcome.checkpoints
     if spec and generation is not None and generation.fresh and generation.checkpoint:
-        checkpoint_start.begin(spec, generation.checkpoint, int(os.environ["RANK"]))
+        checkpoint_start.begin(spec, generation, int(os.environ["RANK"]))
 
 
 def wait_before_cuda_init() -> None:

@@ -116,6 +116,8 @@ class TransparentWorker:
             self._replacement = Resumption(
                 session, script, recovery, stored, self._saver.observer, self._commits.resume
             )
+            if start.own_check is not None:
+                start.own_check.attach(session, collectives)
         elif not fresh:
             rebuilder = TransparentRebuilder(session, tensors, mirror, faults)
             self._replacement = Replacement(
@@ -214,6 +216,8 @@ class TransparentWorker:
                 self._offer_nvls(gpu)
         if self._replacement is None:
             self._commits.before_update(point)
+            return None
+        if start.own_check is not None and not start.own_check.at_commit_point(point):
             return None
         restored = self._replacement.at_commit_point(point)
         if self._session.live and not (restored and restored.update_due):

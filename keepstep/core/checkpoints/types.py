@@ -19,6 +19,7 @@ class CheckpointSpec:
         every_steps: Save at multiples of this step count instead.
         timeout_s: The time limit of one save.
         apply_changes: Whether changed code and settings take effect in a resume. See `applies_changes_to`.
+        signals: The names of the stop signals, which the ranks defer.
     """
 
     directory: str
@@ -28,6 +29,7 @@ class CheckpointSpec:
     keep: int = 3
     timeout_s: float = 600.0
     apply_changes: bool = False
+    signals: tuple[str, ...] = ("SIGTERM",)
 
     def applies_changes_to(self, name: str) -> bool:
         """Whether new settings replace those in a checkpoint. A rollback to one of this launch changes nothing."""
@@ -59,6 +61,8 @@ class TrainingProgress:
         state: "running" (also after a power cut), "ended" or "finished".
         trained_s: The training time of all runs in this directory.
         losses: How often they lost all state without a last save.
+        checkpoint: The last checkpoint that the run saved or loaded. `step` continues its numbering.
+        ended_by: "stop" after a stop signal, or "exit" if the script chose an exit code that is not that of an error.
     """
 
     job: str = ""
@@ -66,3 +70,5 @@ class TrainingProgress:
     state: str = "running"
     trained_s: float = 0.0
     losses: int = 0
+    checkpoint: str | None = None
+    ended_by: str | None = None

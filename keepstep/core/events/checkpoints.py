@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.message import AgentEvent, ExitReason, ResentEvent, message
 
@@ -74,6 +76,25 @@ class CheckpointRejected(ExitReason):
     damaged: bool
 
 
+OwnCheckpointOutcome = Literal["unaffected", "ignored", "loaded", "unusable"]
+
+
+@message("OwnCheckpointChecked")
+class OwnCheckpointChecked(ResentEvent):
+    """The setup of a member that resumes a snapshot has shown whether the script continues from its own checkpoint.
+
+    Attributes:
+        outcome: Unless it is "unaffected", the worker cannot restore the snapshot, and waits to be ended.
+        path: A file of that checkpoint.
+        updates_ahead: Its optimizer's step counter less the snapshot's, if both have one.
+    """
+
+    worker: int
+    outcome: OwnCheckpointOutcome
+    path: str | None = None
+    updates_ahead: int | None = None
+
+
 @message("CheckpointCommitted")
 class CheckpointCommitted(AgentEvent):
     """An agent has written a checkpoint's manifest, or failed with `error` (reply to `CommitCheckpoint`)."""
@@ -97,9 +118,11 @@ class CheckpointsFound(AgentEvent):
 
 @message("SignalDeferred")
 class SignalDeferred(ResentEvent):
-    """A worker has received SIGTERM, and keeps training until `DeliverSignal`."""
+    """A worker has received a stop signal, and keeps training until `DeliverSignal`. The script may have a handler."""
 
     worker: int
+    signal: str = "SIGTERM"
+    has_handler: bool = False
 
 
 @message("NodeSignalled")
@@ -117,6 +140,7 @@ CheckpointEvent = (
     | CheckpointOffered
     | CheckpointRestored
     | CheckpointRejected
+    | OwnCheckpointChecked
     | CheckpointCommitted
     | CheckpointsFound
     | SignalDeferred

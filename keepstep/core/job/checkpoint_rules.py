@@ -8,9 +8,10 @@ from typing import Any
 
 from keepstep.core import events
 from keepstep.core.job import resizing, resuming
-from keepstep.core.job.checkpointing import directory, last_save, saving, signals
+from keepstep.core.job.checkpointing import directory, last_save, own_checkpoints, saving, signals
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.startup import discard_ranks
+from keepstep.core.state.checkpoints import ResumeChoice
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_USAGE
 
@@ -34,6 +35,9 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
             resuming.checkpoint_restored(state, event, now_s)
         case events.CheckpointRejected():
             _checkpoint_rejected(state, event, now_s)
+        case events.OwnCheckpointChecked():
+            if reason := own_checkpoints.own_checkpoint_checked(state, event):
+                discard_ranks(state, reason, now_s)
         case events.SignalDeferred():
             signals.signal_deferred(state, event, now_s)
         case events.NodeSignalled():
@@ -132,6 +136,11 @@ def restore_checkpoint_note(state: JobState, note: Mapping[str, Any]) -> None:
             checkpoints.rejected.clear()
         case "resumed" | "rolled_back" | "reloaded":
             checkpoints.loading, checkpoints.started = None, True
+            checkpoints.choice = None
+        case "chosen":
+            checkpoints.choice = ResumeChoice(name=name, own_path=note["own_path"], step=int(note["step"]))
+            checkpoints.loading = set()
+            state.restarting = True
         case "rejected":
             checkpoints.rejected[name] = str(note["reason"])
             if state.newest is not None and state.newest.checkpoint == name and checkpoints.loading:

@@ -2,7 +2,7 @@
 
 The controller names one checkpoint for all ranks. If any of them finds it damaged, all start again from the next
 older one. A job never starts from step 0 while the directory holds checkpoints, unless a resize in transparent mode
-has abandoned them. Checkpoints with NaN weights are tried last.
+has abandoned them, or the script continues from its own. Checkpoints with NaN weights are tried last.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChose
 from keepstep.core.job.checkpointing.changes import collect_changes, report_changes
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s
+from keepstep.core.job.checkpointing.own_checkpoints import choice_for, steps_kept
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.modes import set_mode
 from keepstep.core.job.sizes import not_bit_identical
-from keepstep.core.state.checkpoints import Search
+from keepstep.core.state.checkpoints import ResumeChoice, Search
 from keepstep.core.state.incident import CHECKPOINT, RESIZE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
@@ -102,6 +103,8 @@ def choose(state: JobState, now_s: float) -> None:
     elif why := _mismatch(state, chosen):
         reason = f"cannot resume from {directory}/{chosen.name}: {why}. {ANOTHER_DIRECTORY}"
         state.end(EXIT_USAGE, reason, now_s, by="usage")
+    elif (choice := choice_for(state, chosen)) is not None and choice.own_path is not None:
+        checkpoints.found = []
     else:
         state.log(f"loading step {chosen.step} from {directory}/{chosen.name}")
         if chosen.has_nan:
@@ -184,6 +187,7 @@ def generation_started(state: JobState, generation: Generation, now_s: float) ->
     if state.config.checkpoints is not None:
         state.checkpoints.loading = set(generation.ranks)
         state.checkpoints.applied, state.checkpoints.ignored = [], []
+        state.checkpoints.own_checks = {}
         for number in generation.ranks:
             state.members.workers[number].step = generation.start_step
         if not generation.checkpoint:
@@ -217,7 +221,11 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
         facts |= {"saved_world_size": old_size, "world_size": size, "bit_exact": False}
         state.log(f"at step {step}, {not_bit_identical(old_size, size)}", "warning")
     lost = reached - step
-    if resize and state.transparent and not generation.checkpoint:
+    choice = checkpoints.choice
+    checkpoints.choice = None
+    if choice is not None and choice.own_path is not None and not generation.checkpoint:
+        lost = _record_own_resume(state, choice, reached)
+    elif resize and state.transparent and not generation.checkpoint:
         lost = 0  # the script's own checkpoint decides; see `sizes.record_resize`
     elif checkpoints.started and reached:
         event = "reloaded" if resize and not lost else "rolled_back"
@@ -242,6 +250,23 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
     checkpoints.loading, checkpoints.started, checkpoints.reached = None, True, 0
     checkpoints.found, checkpoints.recorded_step = None, -1
     checkpoints.next_s = now_s + interval_s(settings(state), checkpoints)
+
+
+def _record_own_resume(state: JobState, choice: ResumeChoice, reached: int) -> int:
+    """Record a start from the script's own checkpoint, and return an upper bound of the lost steps."""
+    checkpoints = state.checkpoints
+    lost = max(0, reached - steps_kept(state, choice))
+    facts = {"name": "", "step": 0, "reached": reached, "own_path": choice.own_path}
+    if checkpoints.started:
+        state.note_checkpoint("rolled_back", **facts, steps_lost=lost, incident=state.incident_count)
+        if state.incident is not None:
+            state.incident.steps_lost = lost
+            state.persist("incident_phase", state.incident.body())
+    else:
+        ended = "unknown" if checkpoints.previous is None else checkpoints.previous.state
+        lost = 0 if ended == "finished" else lost
+        state.note_checkpoint("resumed", **facts, steps_lost=lost, previous_run=ended)
+    return lost
 
 
 def _describe_resume(step: int, reached: int, ended: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from keepstep.core.job.broadcast import start_generation
+from keepstep.core.job.checkpointing.own_checkpoints import own_saves_since
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.first_start import (
     assign_ranks,
@@ -171,7 +172,9 @@ def advance_startup(state: JobState, now_s: float) -> None:
             numbers = [worker.number for worker in chosen]
             store = store_node(state, frozenset(numbers).__contains__)
             checkpoint = checkpoint_to_load(state)
-            generation = fresh_generation(state.generations, numbers, store, checkpoint)
+            generation = fresh_generation(
+                state.generations, numbers, store, checkpoint, own_saves_since(state, checkpoint)
+            )
             saved_size = size if checkpoint is None else checkpoint.world_size
             state.checkpoints.loaded_size = 0 if saved_size == size else saved_size
             record_resize(state, generation)

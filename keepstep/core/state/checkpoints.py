@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
+from keepstep.core.events import OwnCheckpointChecked
 
 NOTE = "checkpoint"  # `about` of the ledger's notes
 MAX_CLOSED_SAVES = 16
@@ -99,6 +100,28 @@ class Search:
 
 
 @dataclass(slots=True, kw_only=True)
+class ResumeChoice:
+    """Whether the next start loads the snapshot `name`, or leaves it to the script to load `own_path`.
+
+    Attributes:
+        step: The step of the chosen state, as the snapshot's run has numbered them.
+    """
+
+    name: str
+    own_path: str | None
+    step: int
+
+
+@dataclass(slots=True, kw_only=True)
+class DeferredSignal:
+    """A worker's signal, which takes effect at `until_s`. One that `stops` ends the job if every rank has one."""
+
+    name: str
+    until_s: float
+    stops: bool
+
+
+@dataclass(slots=True, kw_only=True)
 class CheckpointTotals:
     """The checkpoint notes of a ledger, summed up. Live and finished jobs show the same numbers."""
 
@@ -156,6 +179,8 @@ class CheckpointState:
         rejected: Checkpoint -> why it is not loaded.
         previous: The progress that the directory held when it was last listed.
         abandons: The next listing first marks the snapshots in the directory as abandoned.
+        own_checks: What the members have reported about the script's own checkpoint.
+        choice: The result of those reports, until all ranks have started.
         loaded_size: The world size that saved the checkpoint being loaded, if it is not the job's; else 0.
         reached: The committed steps before the current restart.
         loading: The members that have yet to load the checkpoint. None once all ranks have started.
@@ -164,7 +189,7 @@ class CheckpointState:
         closed: Recent saves -> whether they were committed, to recognize repeated reports.
         next_s: When the next save is due; None before the first is scheduled.
         urgent: The next save does not wait for its step.
-        signalled: Worker -> when its deferred SIGTERM takes effect.
+        signalled: Worker -> its deferred signal.
         signalled_nodes: Node -> when it stops waiting for the others' signals.
     """
 
@@ -175,6 +200,8 @@ class CheckpointState:
     rejected: dict[str, str] = field(default_factory=dict)
     previous: TrainingProgress | None = None
     abandons: bool = False
+    own_checks: dict[int, OwnCheckpointChecked] = field(default_factory=dict)
+    choice: ResumeChoice | None = None
     loaded_size: int = 0
     reached: int = 0
     loading: set[int] | None = field(default_factory=set)
@@ -190,7 +217,7 @@ class CheckpointState:
     obstacle: str = ""
     last: LastSave | None = None
     signal: str = "SIGTERM"
-    signalled: dict[int, float] = field(default_factory=dict)
+    signalled: dict[int, DeferredSignal] = field(default_factory=dict)
     signalled_nodes: dict[str, float] = field(default_factory=dict)
     trained_s: float = 0.0
     losses: int = 0
@@ -215,7 +242,9 @@ class CheckpointState:
         if len(self.closed) > MAX_CLOSED_SAVES:
             del self.closed[next(iter(self.closed))]
 
-    def progress(self, job: str, step: int, state: str, now_s: float) -> TrainingProgress:
+    def progress(
+        self, job: str, step: int, state: str, now_s: float, ended_by: str | None = None
+    ) -> TrainingProgress:
         """Return the progress to store now."""
         if self.recorded_s is not None:
             self.trained_s += now_s - self.recorded_s
@@ -226,4 +255,6 @@ class CheckpointState:
             state=state,
             trained_s=self.trained_s,
             losses=self.losses,
+            checkpoint=None if self.totals.newest is None else self.totals.newest["name"],
+            ended_by=ended_by,
         )

@@ -11,7 +11,7 @@ from operator import ne
 from typing import Any
 
 from keepstep.core.checkpoints.types import StoredCheckpoint
-from keepstep.core.types import Generation
+from keepstep.core.types import Generation, OwnSavesSince
 
 # Only one or two of tens of thousands of ranks change, so compare whole chunks before single ranks.
 CHUNK_RANKS = 256
@@ -22,6 +22,7 @@ def fresh_generation(
     workers: Sequence[int],
     store: str,
     checkpoint: StoredCheckpoint | None = None,
+    own_saves_since: OwnSavesSince | None = None,
 ) -> Generation:
     """Return a generation in which `workers`, in rank order, start from the top of the script."""
     return Generation(
@@ -31,6 +32,7 @@ def fresh_generation(
         store=store,
         checkpoint=checkpoint.name if checkpoint else "",
         start_step=checkpoint.step if checkpoint else 0,
+        own_saves_since=own_saves_since,
     )
 
 
@@ -111,6 +113,7 @@ def generation_to_body(generation: Generation) -> dict[str, Any]:
         "store": generation.store,
         **({"checkpoint": generation.checkpoint} if generation.checkpoint else {}),
         **({"start_step": generation.start_step} if generation.start_step else {}),
+        **({"own_saves_since": generation.own_saves_since} if generation.own_saves_since else {}),
     }
 
 
@@ -125,4 +128,5 @@ def generation_from_body(body: Mapping[str, Any]) -> Generation:
         store=str(body["store"]),
         checkpoint=str(body.get("checkpoint", "")),
         start_step=int(body.get("start_step", 0)),
+        own_saves_since=body.get("own_saves_since"),
     )

@@ -567,13 +567,15 @@ class JobState:
         self.failed_generations = FailedGenerations()
         return incident
 
-    def _record_end(self, now_s: float) -> None:
+    def _record_end(self, exit_code: int, by: str, now_s: float) -> None:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
             finished = self.finishing and not self.stopping  # a script may end normally on a stop signal
             steps, how = (self.final_step, "finished") if finished else (self.committed_steps(), "ended")
-            progress = checkpoints.progress(self.config.job, steps, how, now_s)
+            # Libraries such as Hydra turn every exception into exit code 1.
+            ended_by = by if by == "stop" or (by == "exit" and exit_code != 1) else None
+            progress = checkpoints.progress(self.config.job, steps, how, now_s, ended_by)
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
     def end_or_resize(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
@@ -593,7 +595,7 @@ class JobState:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
-        self._record_end(now_s)
+        self._record_end(exit_code, by, now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step
         if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"

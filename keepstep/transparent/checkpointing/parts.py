@@ -35,6 +35,7 @@ class StagedRank:
     identity: ScriptIdentity
     doubts: Sequence[str] = ()
     notes: ExportNotes = field(default_factory=ExportNotes)
+    staged_ns: int = field(default_factory=time.time_ns)
 
     def part(self, directory: Path) -> CheckpointPart:
         """Sign the snapshot with the key of the checkpoint `directory`. Raises CheckpointError or OSError."""
@@ -48,7 +49,7 @@ class StagedRank:
             rank=self.rank,
             step=self.record.state.step + 1,
             lineage=self.lineage,
-            saved_ns=time.time_ns(),
+            saved_ns=self.staged_ns,
             identity=self.identity,
             history=self.record.route.files.decode(),
             doubts=list(self.doubts),

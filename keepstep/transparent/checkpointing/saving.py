@@ -22,6 +22,7 @@ from keepstep.transparent.checkpointing import contents, parts
 from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
+from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, count_updates
 from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.checkpointing.secondary import secondary_weights
 from keepstep.transparent.checkpointing.storage_history import StorageHistory
@@ -143,7 +144,12 @@ class SnapshotCheckpointer:
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()  # the writer's thread reads on another stream
         return self._staged(
-            rank, record, pieces, {"cuts": found.cuts}, notes, serialization.to_bytes(served_tensors.values)
+            rank,
+            record,
+            pieces,
+            {"cuts": found.cuts, UPDATES: count_updates()},
+            notes,
+            serialization.to_bytes(served_tensors.values),
         )
 
     def _history(self) -> StorageHistory:
@@ -159,8 +165,8 @@ class SnapshotCheckpointer:
         notes: ExportNotes,
         values: bytes = b"",
     ) -> StagedRank:
-        if stop_signal.script_was_signaled():
-            raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
+        if name := stop_signal.recently_handled():
+            raise CheckpointError(f"the script has handled {name}, and would stop again when it is resumed")
         if rank != self._rank and self._history().lacks_tensors_of(record.state.tensors):
             notes.problem = notes.problem or _ONLY_ON_LOST_RANK
         return StagedRank(

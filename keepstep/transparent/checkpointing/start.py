@@ -20,6 +20,7 @@ from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import CheckpointRejected
+from keepstep.core.types import Generation, OwnSavesSince
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.transparent import launch, sandbox
@@ -27,8 +28,9 @@ from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.changed_inputs import InputComparison
 from keepstep.transparent.checkpointing.header import CheckpointHeader
+from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, OwnCheckpointCheck
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
-from keepstep.transparent.sandbox.history import agent_start_ns
+from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.worker.session import spare_start
 
 _MAX_REASON_CHARS = 1500
@@ -57,11 +59,13 @@ class StoredRank:
 
 _opened: tuple[CheckpointSpec, str] | None = None
 _stored: StoredRank | None = None
+own_check: OwnCheckpointCheck | None = None  # set if the script's own checkpoint may replace the snapshot
 
 
-def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
-    """Open the rank's part of the checkpoint `name` and enter the sandbox, or reject the checkpoint."""
-    global _opened, _stored
+def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
+    """Open the rank's part of the generation's checkpoint and enter the sandbox, or reject the checkpoint."""
+    global _opened, _stored, own_check
+    name = generation.checkpoint
     _opened = (spec, name)
     directory, world_size = Path(spec.directory), int(os.environ["WORLD_SIZE"])
     try:
@@ -86,6 +90,8 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
         header.identity, with_changes=spec.apply_changes
     ):
         abandon(identity.explain(changes))
+    if generation.own_saves_since is not None:
+        own_check = _own_check(spec, header, generation.own_saves_since)
     launch.begin_warm_up()
     try:
         sandbox.enter()
@@ -93,17 +99,44 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
         abandon(f"the script cannot be started in a sandbox: {str(error).rstrip('.')}")
     sandbox.load_history(inputs.history)
     sandbox.wake(rank)
+    sandbox.observe(own_check)
+
+
+def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSince) -> OwnCheckpointCheck:
+    history = History.decode(header.history.encode())
+    *earlier, current = _runs(Path(spec.directory))
+    since_ns = header.saved_ns
+    if since == "start":
+        since_ns = history.first_commit_ns or since_ns
+    elif since == "stop" and earlier:
+        since_ns = max(last_ns for _, last_ns in earlier)
+    # The end of a run that was stopped, or that the script has left, is known exactly.
+    slack_ns = _UNRECORDED_NS if since == "snapshot" else 0
+    runs = [(first_ns, last_ns + slack_ns) for first_ns, last_ns in earlier]
+    return OwnCheckpointCheck(
+        spec,
+        history,
+        since_ns=since_ns,
+        runs=[*runs, current],
+        saved_updates=header.contents.get(UPDATES),
+        has_left=since == "start",
+    )
+
+
+def _runs(directory: Path) -> list[tuple[int, int]]:
+    """Return from when until when the recorded jobs ran, followed by this one."""
+    recorded = []
+    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+    with contextlib.suppress(*errors), open(directory / layout.PROGRESS, "rb") as file:
+        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].values()
+        recorded = [(int(float(first) * 1e9), int(float(last) * 1e9)) for first, last in times_s]
+    return [*recorded, (agent_start_ns(), time.time_ns())]
 
 
 def _pauses(directory: Path, saved_ns: int) -> list[tuple[int, int]]:
     """Return when no job was running, since the save. Files from those times are inputs, and are not hidden."""
-    runs = [(agent_start_ns(), time.time_ns())]
-    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-    with contextlib.suppress(*errors), open(directory / layout.PROGRESS, "rb") as file:
-        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].values()
-        runs += [(int(float(first) * 1e9), int(float(last) * 1e9)) for first, last in times_s]
     pauses, idle_ns = [], saved_ns + _UNRECORDED_NS
-    for first_ns, last_ns in sorted(runs):
+    for first_ns, last_ns in sorted(_runs(directory)):
         if first_ns > idle_ns:
             pauses.append((idle_ns, first_ns))
         idle_ns = max(idle_ns, last_ns + _UNRECORDED_NS)

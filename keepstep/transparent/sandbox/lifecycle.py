@@ -22,7 +22,7 @@ from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import SetupRecorder
-from keepstep.transparent.sandbox.view import View
+from keepstep.transparent.sandbox.view import FileObserver, View
 
 MECHANISMS = ("auto", "overlay", "redirect")
 
@@ -155,6 +155,12 @@ def load_history(data: bytes) -> None:
     if _current is not None and data:
         _current.view.hiding.history, _current.history_loaded = History.decode(data), True
         _current.view.hiding.history.publish()
+
+
+def observe(observer: FileObserver | None) -> None:
+    """Tell `observer` about the script's use of the job's files."""
+    if _current is not None:
+        _current.view.observer = observer
 
 
 def resumed_history(data: bytes, pauses: Sequence[tuple[int, int]]) -> bytes:

@@ -11,6 +11,7 @@ import os
 import stat
 import sys
 from pathlib import PurePath
+from typing import Protocol
 
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
@@ -22,6 +23,14 @@ from keepstep.transparent.sandbox.shadow import Shadow, ShadowEntry
 
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _MAX_CHECKED_ENTRIES = 1000
+
+
+class FileObserver(Protocol):
+    """Learns which of the job's files the script looks for, and may overrule their hiding."""
+
+    def shows(self, path: str, *, listed: bool) -> bool: ...
+
+    def reads(self, path: str, found: os.stat_result) -> None: ...
 
 
 class View:
@@ -43,6 +52,7 @@ class View:
         #: Once hiding has ended: when each real file or directory that the script has read was last changed.
         self.consulted: dict[str, int] = {}
         self._forgiven: set[str] = set()
+        self.observer: FileObserver | None = None
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> ShadowEntry:
         """Resolve a path as the script gives it."""
@@ -103,11 +113,19 @@ class View:
             return None
         return found
 
+    def _is_shown(self, path: str, *, listed: bool = False) -> bool:
+        """Whether the observer overrules the hiding of a file."""
+        return self.observer is not None and self.observer.shows(path, listed=listed)
+
+    def _hide(self, entry: ShadowEntry) -> None:
+        if not self._is_shown(entry.path):
+            raise kernel.error(errno.ENOENT, entry.path)
+
     def look_up(self, given: str, entry: ShadowEntry) -> ShadowEntry:
         """Return the `entry` that the script calls `given`, unless the rank's setup did not find it."""
         found = self._job_status(entry)
         if found is not None and self.hiding.was_found(os.path.abspath(given), entry.path, found) is False:
-            raise kernel.error(errno.ENOENT, entry.path)
+            self._hide(entry)
         return entry
 
     def for_status(self, entry: ShadowEntry, *, follow: bool = True) -> str:
@@ -116,15 +134,17 @@ class View:
             return entry.location
         # rmtree starts with lstat, and a script that calls it without a check has found the directory.
         if (follow or not stat.S_ISDIR(found.st_mode)) and self.hiding.hides(entry.path, found):
-            raise kernel.error(errno.ENOENT, entry.path)
+            self._hide(entry)
         return self.hiding.location(entry.path)
 
     def for_open(self, entry: ShadowEntry, flags: int) -> str:
         """Return the location to open with these flags."""
         if not flags & WRITE_FLAGS or flags & os.O_DIRECTORY:  # O_TMPFILE changes no directory
             self._consult(entry)
-            if self._job_status(entry) is None:
+            if (found := self._job_status(entry)) is None:
                 return entry.location
+            if self.observer is not None:
+                self.observer.reads(entry.path, found)
             if (location := self.hiding.for_reading(entry.path)) is None:
                 raise kernel.error(errno.ENOENT, entry.path)
             return location
@@ -219,6 +239,8 @@ class View:
             if (empty and found.st_size <= SMALL_BYTES)
             or self.hiding.hides(os.path.join(folder.path, name), found, listed=True)
         }
+        if any(self._is_shown(os.path.join(folder.path, name), listed=True) for name in hidden):
+            return names
         return [name for name in names if name not in hidden]
 
     def make_directory(self, entry: ShadowEntry, mode: int) -> None:

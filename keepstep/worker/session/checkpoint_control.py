@@ -121,13 +121,13 @@ class CheckpointControl:
         self._position: tuple[int, str] | None = None
 
     def start(self) -> None:
-        """Subscribe to the controller's requests, and defer SIGTERM. Call it on the main thread."""
+        """Subscribe to the controller's requests, and defer the stop signals. Call it on the main thread."""
         if self._spec is not None:
             self._session.subscribe(SaveCheckpoint, self._on_request)
             self._session.subscribe(ContinueTraining, self._on_continue)
             self._session.subscribe(RescueCheckpoint, self._on_emergency_save)
             self._session.subscribe(DeliverSignal, self._on_deliver)
-            stop_signal.defer(self._on_sigterm)
+            stop_signal.defer(self._spec.signals, self._on_signal, self._spec.timeout_s + SLACK_S)
 
     @property
     def enabled(self) -> bool:
@@ -344,16 +344,16 @@ class CheckpointControl:
 
     # ---- stop signals ---------------------------------------------------------------------------
 
-    def _on_sigterm(self) -> None:
-        assert self._spec is not None
-        if self._session.joined:
-            self._send(SignalDeferred(worker=self._worker))
-            threading.Event().wait(self._spec.timeout_s + SLACK_S)
-        stop_signal.deliver()
+    def _on_signal(self, name: str) -> bool:
+        if not self._session.joined:
+            return False
+        self._send(
+            SignalDeferred(worker=self._worker, signal=name, has_handler=stop_signal.script_handles(name))
+        )
+        return True
 
     def _on_deliver(self, message: DeliverSignal) -> None:
-        if message.signal == "SIGTERM":
-            stop_signal.deliver()
+        stop_signal.deliver(message.signal)
         if stop_signal.script_handles(message.signal):  # its handler may need another step
             with self._session.lock:
                 self._holds = False

@@ -62,6 +62,13 @@ class _NanCheck:
         return True
 
 
+def any_nan(parameters: Iterable[Tensor]) -> bool:
+    """Return whether this rank's part of a trained parameter holds NaN. It waits for the GPUs."""
+    check = _NanCheck(0, parameters)
+    check.poll(wait=True)
+    return check.found_nan
+
+
 class NanWatch:
     """Reports the first NaN to the controller. It runs on the training thread, and never raises.
 

@@ -1,5 +1,6 @@
 """Hugging Face Trainer with accumulation, evaluation, rotating checkpoints and the best model at the end."""
 
+import os
 import sys
 
 import datasets
@@ -60,7 +61,9 @@ trainer = Trainer(
     compute_metrics=metrics,
     callbacks=[Marks()],
 )
-trainer.train()
+resumes = "--resume" in sys.argv and os.path.isdir("run")
+last = transformers.trainer_utils.get_last_checkpoint("run") if resumes else None
+trainer.train(resume_from_checkpoint=last)
 mark("after the loop")
 trainer.save_model("final")
 tiny_lm.write_history(trainer)

@@ -60,6 +60,7 @@ def loader(count, **options):
 
 lightning.seed_everything(3, workers=True)
 model, best = Classifier(), ModelCheckpoint(monitor="val", save_top_k=2)
+resumes = "--resume" in sys.argv
 trainer = lightning.Trainer(
     accelerator="cpu",
     devices=2,
@@ -69,8 +70,8 @@ trainer = lightning.Trainer(
     gradient_clip_val=1.0,
     log_every_n_steps=2,
     logger=CSVLogger("."),
-    callbacks=[best],
+    callbacks=[best, ModelCheckpoint("saved", save_last=True)] if resumes else [best],
 )
-trainer.fit(model, loader(176, shuffle=True), loader(64))
+trainer.fit(model, loader(176, shuffle=True), loader(64), ckpt_path="last" if resumes else None)
 with open(f"result{trainer.global_rank}.txt", "w") as out:
     print(model.history, os.path.relpath(best.best_model_path), file=out)

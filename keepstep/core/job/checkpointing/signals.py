@@ -9,11 +9,20 @@ from __future__ import annotations
 from keepstep.core.actions import DeliverSignal
 from keepstep.core.events import NodeSignalled, SignalDeferred, StopRequested
 from keepstep.core.job.checkpointing.last_save import stop_requested
+from keepstep.core.state.checkpoints import DeferredSignal
 from keepstep.core.state.job_state import JobState
 
 
 def signal_deferred(state: JobState, event: SignalDeferred, now_s: float) -> None:
-    state.checkpoints.signalled.setdefault(event.worker, now_s + state.config.signal_gather_s)
+    checkpoints = state.checkpoints
+    # A script's handler of a signal such as SIGUSR1 may only save or log, and then train on.
+    stops = event.signal == "SIGTERM" or not event.has_handler
+    earlier = checkpoints.signalled.get(event.worker)
+    if earlier is None or (stops and not earlier.stops):
+        until_s = now_s + state.config.signal_gather_s
+        checkpoints.signalled[event.worker] = DeferredSignal(name=event.signal, until_s=until_s, stops=stops)
+    if stops:
+        checkpoints.signal = event.signal
     stop_if_all_signalled(state, now_s)
 
 
@@ -38,9 +47,10 @@ def stop_if_all_signalled(state: JobState, now_s: float) -> None:
         if not worker.active:
             continue
         living += 1
+        deferred = checkpoints.signalled.get(number)
         if worker.node in leaving and worker.node not in checkpoints.signalled_nodes:
             draining += 1
-        elif number not in checkpoints.signalled and worker.node not in checkpoints.signalled_nodes:
+        elif not (deferred and deferred.stops) and worker.node not in checkpoints.signalled_nodes:
             return
     if living and not (draining == living and len(state.reserves()) >= living):
         stop_requested(state, StopRequested(signal=checkpoints.signal), now_s)
@@ -51,13 +61,13 @@ def expire_signals(state: JobState, now_s: float) -> None:
     checkpoints = state.checkpoints
     for node in [node for node, until_s in checkpoints.signalled_nodes.items() if now_s >= until_s]:
         del checkpoints.signalled_nodes[node]
-    for number in [number for number, until_s in checkpoints.signalled.items() if now_s >= until_s]:
-        del checkpoints.signalled[number]
+    for number in [number for number, deferred in checkpoints.signalled.items() if now_s >= deferred.until_s]:
+        name = checkpoints.signalled.pop(number).name
         worker = state.members.workers.get(number)
         # Otherwise its agent delivers the signal, after the last save or when the node leaves.
         if worker and worker.alive and checkpoints.last is None and worker.node not in state.moves.leaving:
-            state.actions.append(DeliverSignal(worker=number))
+            state.actions.append(DeliverSignal(worker=number, signal=name))
 
 
 def signal_deadlines(state: JobState) -> list[float | None]:
-    return [min(state.checkpoints.signalled.values(), default=None)]
+    return [min((deferred.until_s for deferred in state.checkpoints.signalled.values()), default=None)]

@@ -141,3 +141,18 @@ def test_stop_through_the_api_is_not_logged_as_an_error():
     job.send(StopRequested(signal="API", hard=True))
     job.advance_time(30)
     assert {line.level for line in of(Log, job.past) if line.text.startswith("stopped by API")} == {"info"}
+
+
+def test_signal_that_the_script_handles_on_all_ranks_does_not_stop_the_job():
+    job = training()
+    for worker in (0, 1):
+        job.send(SignalDeferred(worker=worker, signal="SIGUSR1", has_handler=True))
+    assert [action.signal for action in of(DeliverSignal, job.advance_time(3))] == ["SIGUSR1"] * 2
+    assert not stops(job)
+
+
+def test_signal_that_would_kill_all_ranks_saves_first():
+    job = training()
+    for worker in (0, 1):
+        job.send(SignalDeferred(worker=worker, signal="SIGUSR2"))
+    assert stops(job) and "stopping on SIGUSR2" in job.log_text()
