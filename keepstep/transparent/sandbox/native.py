@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import os
+import re
+import urllib.parse
 from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -16,6 +18,7 @@ READ = os.O_RDONLY
 UPDATE = os.O_RDWR | os.O_CREAT
 WRITE = UPDATE | os.O_TRUNC
 FILL = -1  # the path is a directory, in which the function creates files
+_URI_WITHOUT_WRITES = re.compile("mode=(ro|memory)|immutable=1|vfs=memdb")
 
 
 class FileFunction(NamedTuple):
@@ -110,6 +113,13 @@ def _patch(opener: Opener, patches: Patches, functions: Sequence[FileFunction], 
 def _call(opener: Opener, function: FileFunction, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     position = function.position
     path = args[position] if position < len(args) else kwargs.get(function.keyword)
+    query = None
+    if kwargs.get("uri") and isinstance(path, str) and path.startswith("file:"):  # as SQLite takes it
+        address = urllib.parse.urlsplit(path)
+        if _URI_WITHOUT_WRITES.search(address.query):
+            return original(*args, **kwargs)
+        path = urllib.parse.unquote(address.path)
+        query = address.query
     if not isinstance(path, str | os.PathLike) or not _is_local(text := os.fsdecode(path)):
         return original(*args, **kwargs)
     flags = function.flags
@@ -121,6 +131,8 @@ def _call(opener: Opener, function: FileFunction, original: Any, /, *args: Any, 
     def call_at(location: str | None) -> Any:
         if location is None:
             return original(*args, **kwargs)
+        if query is not None:
+            location = f"file:{urllib.parse.quote(location)}?{query}"
         if position < len(args):
             return original(*args[:position], location, *args[position + 1 :], **kwargs)
         return original(*args, **kwargs | {function.keyword: location})

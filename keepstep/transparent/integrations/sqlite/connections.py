@@ -94,8 +94,8 @@ class JournaledCursor(sqlite3.Cursor):
         verb = verb_of(sql)
         if verb == "SELECT" and not is_script:
             return original(sql, *parameters)
-        if verb == "INSERT" and sandbox.active() and not state.options.get("uri"):
-            # The sandbox's copy of the database has the rows of later steps already. A URI leads to no copy.
+        if verb == "INSERT" and sandbox.active():
+            # The sandbox's copy of the database has the rows of later steps already.
             sql = _PLAIN_INSERT.sub("INSERT OR REPLACE INTO", sql, count=1)
         with state.recorder.statement(sql, is_script=is_script):
             original(sql, *parameters)

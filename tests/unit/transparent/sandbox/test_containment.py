@@ -99,6 +99,8 @@ for folder in ("out", "new"):
     numpy.ones(4).tofile(f"{folder}/raw")
     assert numpy.fromfile(f"{folder}/raw").sum() == 4
     sqlite3.connect(f"{folder}/base.db").execute("create table t (a)")
+    sqlite3.connect(f"file:{folder}/by%20uri.db?cache=private", uri=True).execute("create table t (a)")
+    assert os.path.exists(f"{folder}/by uri.db")
 sandbox.leave()
 torch.save(torch.ones(2), "after.pt")
 os.remove("after.pt")
