@@ -30,13 +30,12 @@ def _prefetched(source: Iterable[Any], count: int, name: str) -> Iterator[Any]:
     while True:
         while len(ahead) <= count:
             ahead.append(_pool(os.getpid(), name).submit(next, items, None))
-        # The name marks an error that passes through this frame as the script's own.
-        original = ahead.popleft()
-        if (error := original.exception()) is not None:
+        task = ahead.popleft()
+        if (error := task.exception()) is not None:
             raise sys.modules["olmo_core.exceptions"].OLMoThreadError(
                 f"generator thread {name} failed"
             ) from error
-        if (item := original.result()) is None:
+        if (item := task.result()) is None:
             return
         yield item[0]
 

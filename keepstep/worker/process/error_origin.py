@@ -30,7 +30,14 @@ _FORWARDING_MODULES = frozenset(
 )
 _FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
 _SANDBOX_PACKAGE = "keepstep.transparent.sandbox."  # its OSErrors stand for those of the file system
-_DATA_LOADING_PACKAGES = ("keepstep.model_aware.loaders.", "keepstep.transparent.loaders.")
+_DATA_LOADING_PACKAGES = (
+    "keepstep.model_aware.loaders.",
+    "keepstep.transparent.loaders.",
+    *(
+        f"keepstep.transparent.integrations.{name}"
+        for name in ("hf_datasets", "mosaic", "olmo_core", "pyarrow")
+    ),
+)
 # The script's data errors pass through these only below a cursor, whose frame identifies them.
 _DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
 

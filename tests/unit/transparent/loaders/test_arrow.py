@@ -4,8 +4,10 @@ import textwrap
 
 import pytest
 
+from keepstep.transparent.integrations.pyarrow.readers import ArrowBatches
 from keepstep.transparent.loaders.checkpoints import InlineStorages
 from keepstep.transparent.snapshot import Heap, decode
+from keepstep.worker.process.error_origin import is_internal
 from tests.unit.transparent.snapshot.running import assert_restorable, record, write_script
 
 pa, pq = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
@@ -70,3 +72,11 @@ def test_snapshot_of_a_slice_has_only_its_rows():
     assert sum(map(len, pages)) < 10_000
     restored = heap.restore(decode(pages), ())
     assert restored == slices and restored[0].schema.metadata == {b"a": b"b"}
+
+
+def test_error_of_a_restorable_reader_belongs_to_the_script():
+    batches = ArrowBatches(("iter_batches", None, (), {}))
+    batches._iterator = map(open, ["a file that is missing"])
+    with pytest.raises(FileNotFoundError) as raised:
+        next(batches)
+    assert not is_internal(raised.value)
