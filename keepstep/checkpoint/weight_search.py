@@ -41,7 +41,7 @@ class WeightSearch:
     Attributes:
         modules: The modules that are part of no other, by a path such as "trainer.callbacks.0.ema".
         collections: The tensors of each list, tuple or dict that has some, by its path and then by their keys.
-        is_complete: False if the search has stopped at `MAX_REFERENCES`.
+        is_complete: False if the search has stopped at `MAX_REFERENCES`, or within a container of modules.
     """
 
     def __init__(self) -> None:
@@ -77,6 +77,8 @@ class WeightSearch:
                 continue
             self._seen[id(value)] = value
             self._collect(path, value)
+            if _hides_modules(value):
+                self.is_complete = False
             if self._references > MAX_REFERENCES:
                 self.is_complete = False
                 continue
@@ -151,6 +153,12 @@ def _items(value: Any, limit: int) -> list[_Variable]:
                 (str(index), item) for index, item in enumerate(list(islice(base.__iter__(value), limit)))
             ]
     return []
+
+
+def _hides_modules(value: Any) -> bool:
+    """Return whether a container has modules among its first items, and more items than are searched."""
+    items = _items(value, MAX_ITEMS + 1)
+    return len(items) > MAX_ITEMS and any(issubclass(type(item), nn.Module) for _, item in items)
 
 
 def _attributes(value: Any) -> dict[str, Any]:

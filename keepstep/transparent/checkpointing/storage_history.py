@@ -23,7 +23,7 @@ class StorageHistory:
     """This worker's storages as of its snapshot `tensor_pages`. Use it within `TensorState.served_tensors`."""
 
     def __init__(self, tensors: TensorState, tensor_pages: Sequence[bytes]) -> None:
-        self._slots = tensors._served.slots
+        self._slot_of = tensors.slot_of
         self._layout = tensors.layout
         self._rows = pages.decode(tensor_pages).rows
 
@@ -69,5 +69,5 @@ class StorageHistory:
         return theirs > own
 
     def _row(self, local: Tensor) -> StorageRow | None:
-        entry = self._slots.find(local.untyped_storage())
-        return None if entry is None else self._rows.get(entry.slot)
+        slot = self._slot_of(local.untyped_storage())
+        return None if slot is None else self._rows.get(slot)

@@ -211,6 +211,11 @@ class TensorState:
         """The optimizers' storages after the last update."""
         return self._served.retention.layout
 
+    def slot_of(self, storage: torch.UntypedStorage) -> int | None:
+        """Return the number under which snapshots hold a storage outside the optimizers."""
+        entry = self._served.slots.find(storage)
+        return None if entry is None else entry.slot
+
     def constant_row(self, slot: int) -> pages.StorageRow:
         """Return the contents of a storage in a warm-up's last capture."""
         return self._served.slots.constant_row(slot)

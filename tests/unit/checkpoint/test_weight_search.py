@@ -62,3 +62,11 @@ def test_search_says_that_it_has_reached_its_limit(monkeypatch):
     monkeypatch.setattr(weight_search, "MAX_REFERENCES", 10)
     search = search_of(data=[[[]]] * 20, ema=nn.Linear(2, 2))
     assert not search.is_complete and "ema" in search.modules
+
+
+def test_search_is_incomplete_if_it_stops_among_modules():
+    search = weight_search.WeightSearch()
+    search.search([("rows", [[row] for row in range(1000)])])
+    assert search.is_complete
+    search.search([("targets", [nn.Identity() for _ in range(1000)])])
+    assert not search.is_complete
