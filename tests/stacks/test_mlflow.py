@@ -150,11 +150,12 @@ def test_nested_runs_on_a_server_continue(tmp_path):
     assert max(sample.timestamp for sample in samples) > last_kill_ms
 
 
-def test_runs_continue_after_a_checkpoint_and_a_migration(tmp_path):
+@pytest.mark.parametrize("flags", [(), ("--resume-with-changes",)], ids=["unchanged", "with-changes"])
+def test_runs_continue_after_a_checkpoint_and_a_migration(tmp_path, flags):
     job = logging_job("nested", FILE_STORE | BUFFERED, steps=40)
     baseline = run_baseline(tmp_path / "baseline", job)
     job = dataclasses.replace(
-        job, options=("--checkpoint-every", "6steps"), checkpoints=tmp_path / "checkpoints"
+        job, options=("--checkpoint-every", "6steps", *flags), checkpoints=tmp_path / "checkpoints"
     )
     first = run_protected(tmp_path / "first", job, [Stop(6, saved=True)])
     migration = dataclasses.replace(command("migrate", "--rank", "0"), step=14, pace_s=2.0)

@@ -26,6 +26,7 @@ from keepstep.transparent.changes.versions import (
     is_script_root,
     node_of,
 )
+from keepstep.transparent.external import placeholders
 from keepstep.transparent.snapshot.images.image import Image, without_roots
 from keepstep.transparent.snapshot.images.nodes import (
     MAPPINGS,
@@ -234,6 +235,8 @@ class HeapMerge:
         if fresh is not None and fresh.name == "unread" and saved is not ABSENT:
             return saved
         was, now = plain_value(self._first, first), plain_value(self._new, new)
+        if saved is not ABSENT and placeholders.is_in(now):
+            return saved
         if self._versions.is_unchanged(saved, first) and self._is_trusted(was, now):
             if type(was) is type(now) is float and _is_clock_reading(now) and now > _MIN_LISTED_TIME_S:
                 self.report.restart_clock(path)

@@ -10,6 +10,7 @@ from typing import Any
 
 from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.storages import StorageVersions, storage_of
+from keepstep.transparent.external import placeholders
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, alike, essence_of, format_path
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, edges, has_address, is_member
@@ -147,7 +148,8 @@ class HeapVersions:
 
 def is_never_merged(node: HeapNode) -> bool:
     """Return whether an object keeps its saved state, whatever the new run has built."""
-    return node.kind != "named" and bool(_NEVER_MERGED.match(node.name))
+    is_placeholder = node.name.startswith(tuple(placeholders.type_prefixes))
+    return node.kind != "named" and (is_placeholder or bool(_NEVER_MERGED.match(node.name)))
 
 
 def is_opaque(node: HeapNode) -> bool:

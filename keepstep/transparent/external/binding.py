@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import gc
 import inspect
 import sys
 import traceback
@@ -17,6 +18,7 @@ from keepstep.patching.declarations import locate
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.census import exemptions
+from keepstep.transparent.external import placeholders
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
@@ -146,6 +148,8 @@ class ResourceBinding(SnapshotRule):
 
     def _substitute(self, call: SilencedCall) -> Any:
         result = self._guarded(self._resource.substitute, call)
+        if type(result) is str:
+            placeholders.add(result)
         if not call.name.endswith(".__init__"):
             return result
         obj = call.args[0]
@@ -185,6 +189,10 @@ class ResourceBinding(SnapshotRule):
         """Attach the restored instances, and then the library. Call it once `is_silent` is False."""
         resource = self._resource
         has_own_attach = type(resource).attach is not ExternalResource.attach
+        if any(
+            not skipped.was_captured and skipped.instance() is not None for skipped in self._skipped.values()
+        ):
+            gc.collect()  # an instance that the script has dropped may be in a reference cycle
         for key, skipped in list(self._skipped.items()):
             # An instance that no snapshot reaches belongs to a library, and has no description.
             is_needed = not has_own_attach if key in self._restored else not skipped.was_captured

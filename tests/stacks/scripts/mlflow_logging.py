@@ -49,14 +49,19 @@ def nested():
         return
     mlflow.set_experiment("nested")
     random.seed(0)  # a file store draws for the ID of one new experiment in ten
-    with mlflow.start_run(run_name="parent", log_system_metrics=True):
+    with mlflow.start_run(run_name="parent", log_system_metrics=True) as parent:
+        run_id = parent.info.run_id
+        mlflow.log_param("scale", 1)
         mlflow.log_text("settings", "settings.txt")
         assert not mlflow.search_runs(filter_string="tags.best = 'yes'", output_format="list")
         for step, loss in training():
             with mlflow.start_run(nested=True):
                 mlflow.log_param("process", os.getpid())
                 mlflow.log_metric("loss", loss, step=step)
-            operations = mlflow.log_metrics({"loss": loss}, step=step, synchronous=False)
+            scale = int(mlflow.get_run(run_id).data.params["scale"])
+            operations = mlflow.log_metrics(
+                {"loss": loss * scale}, step=step, synchronous=False, run_id=run_id
+            )
     operations.wait()
 
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import importlib
 import os
 import sys
 import tempfile
 import uuid
 from collections.abc import Callable, Iterable
 from typing import Any
+
+from keepstep.transparent.external import placeholders
 
 _READS = ("get_", "search_", "list_")
 _ARTIFACT_WRITES = ("log_artifact", "log_artifacts", "_log_artifact_async", "delete_artifacts")
@@ -23,9 +26,12 @@ _SCHEMES_IN_PROCESS = ("", "file", "sqlite", "postgresql", "mysql", "mssql")
 def default_name(mlflow: Any, uri: str) -> str:
     """Name a run or a model. A store inside the process draws from the `random` module for that, so this does too."""
     if mlflow.utils.uri.get_uri_scheme(uri) not in _SCHEMES_IN_PROCESS:
-        return "unnamed"
-    __import__("mlflow.utils.name_utils")
-    return str(mlflow.utils.name_utils._generate_random_name())
+        return _new_id()
+    return placeholders.add(importlib.import_module("mlflow.utils.name_utils")._generate_random_name())
+
+
+def _new_id() -> str:
+    return placeholders.add(uuid.uuid4().hex)
 
 
 def _ignore(*args: Any, **kwargs: Any) -> None:
@@ -39,9 +45,10 @@ class PrivateRecords:
         self.mlflow = mlflow
         self.runs: dict[str, Any] = {}
         self.models: dict[str, Any] = {}
+        self.registered_models: dict[str, Any] = {}
         #: The names of the experiments whose IDs were made up.
         self.experiment_names: dict[str, str] = {}
-        self._folder_name = f"keepstep-mlflow-{uuid.uuid4().hex}"
+        self._folder_name = f"keepstep-mlflow-{_new_id()}"
 
     def artifact_folder(self, owner_id: str) -> str:
         """Return a path for artifacts, which the sandbox discards."""
@@ -69,6 +76,14 @@ class PrivateRecords:
         )
         self.runs[run_id] = entities.Run(info, entities.RunData(), entities.RunInputs([]))
         return self.runs[run_id]
+
+    def add_restored_run(self, run_id: str, experiment_id: str, name: str | None = None) -> None:
+        """Stand for a run of the rank. The script may read back the parameters and tags that its setup has logged."""
+        earlier_runs = list(self.runs.values())
+        data = self.add_run(run_id, experiment_id, name).data
+        for run in earlier_runs:
+            data.params.update(run.data.params)
+            data.tags.update(run.data.tags)
 
     def forget_connections(self) -> None:
         """Empty MLflow's caches, whose stores and repositories lead to the sandbox's copies of files."""
@@ -113,7 +128,7 @@ class PrivateStore:
             given := os.environ.get("MLFLOW_EXPERIMENT_ID")
         ):
             return given
-        experiment_id = str(uuid.uuid5(uuid.NAMESPACE_OID, name).int)[:18]
+        experiment_id = placeholders.add(str(uuid.uuid5(uuid.NAMESPACE_OID, name).int)[:18])
         self._records.experiment_names[experiment_id] = name
         return experiment_id
 
@@ -141,7 +156,7 @@ class PrivateStore:
     def create_run(self, experiment_id: str | None, tags: Any, run_name: str | None, **kwargs: Any) -> Any:
         given = {tag.key: tag.value for tag in tags}
         name = run_name or given.get("mlflow.runName") or default_name(self._mlflow, self._uri)
-        run = self._records.add_run(uuid.uuid4().hex, experiment_id or "0", name)
+        run = self._records.add_run(_new_id(), experiment_id or "0", name)
         run.data.tags.update(given | {"mlflow.runName": name})
         return self.get_run(run.info.run_id)
 
@@ -194,7 +209,7 @@ class PrivateStore:
     def create_logged_model(
         self, experiment_id: str, name: str | None, source_run_id: str | None, **kwargs: Any
     ) -> Any:
-        model_id = f"m-{uuid.uuid4().hex}"
+        model_id = f"m-{_new_id()}"
         self._records.models[model_id] = self._mlflow.entities.LoggedModel(
             experiment_id=experiment_id,
             model_id=model_id,
@@ -219,7 +234,11 @@ class PrivateStore:
         )
 
     def create_registered_model(self, name: str, *args: Any, **kwargs: Any) -> Any:
-        return self._mlflow.entities.model_registry.RegisteredModel(name)
+        self._records.registered_models[name] = self._mlflow.entities.model_registry.RegisteredModel(name)
+        return self._records.registered_models[name]
+
+    def get_registered_model(self, name: str) -> Any:
+        return self._records.registered_models.get(name) or self._open_real().get_registered_model(name)
 
     def create_model_version(self, name: str, source: str, *args: Any, **kwargs: Any) -> Any:
         return self._mlflow.entities.model_registry.ModelVersion(name, "1", 0, source=source)

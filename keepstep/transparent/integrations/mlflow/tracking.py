@@ -8,7 +8,8 @@ import os
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent import sandbox
+from keepstep.transparent import executor_tasks, sandbox
+from keepstep.transparent.external import placeholders
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.integrations.mlflow.private_store import PrivateRecords, PrivateStore
 from keepstep.transparent.integrations.mlflow.writes import RunWrites
@@ -69,6 +70,9 @@ class MlflowTracking(ExternalResource):
         self._writes = RunWrites(module, patches)
         downloads.register(downloads.CallerRole.DOWNLOADER, "mlflow")
         downloads.register(downloads.CallerRole.READ_ONLY, *_SEARCHES)
+        placeholders.type_prefixes += ["mlflow.entities.", "mlflow.tracking.fluent.ActiveRun"]
+        # Snapshots hold the queued calls, so a commit point need not wait for them.
+        executor_tasks.untracked_modules.append("mlflow.utils.async_logging.async_logging_queue")
 
         def without_journal(original: Any, *args: Any, **kwargs: Any) -> Any:
             """`RunWrites` decides what a replacement repeats, for which it must see a local store as it is."""
@@ -125,9 +129,9 @@ class MlflowTracking(ExternalResource):
             return
         self._set_globals(description)
         for run_id, _ in description["writes"]["open_runs"]:
-            self._records.add_run(run_id, description["experiment_id"] or "0")
+            self._records.add_restored_run(run_id, description["experiment_id"] or "0")
         for run in description["active_runs"]:
-            self._records.add_run(run.info.run_id, run.info.experiment_id, run.info.run_name)
+            self._records.add_restored_run(run.info.run_id, run.info.experiment_id, run.info.run_name)
 
     def attach_library(self, description: Any) -> None:
         if description is not None:

@@ -64,7 +64,9 @@ def test_every_kind_of_function_is_silent_until_the_take_over(tmp_path):
             silenced = ("post", *(f"Client.{name}" for name in "__init__ send find check size fetch".split()))
             def substitute(self, call): return 7
         client = Client("kept")
-        Client("dropped")
+        dropped = Client("dropped")
+        dropped.cycle = dropped
+        del dropped
         def use():
             return post(1), renamed(2), client.send(), client.find(), client.check(), client.size, asyncio.run(client.fetch())
         assert set(use()) == {7} and not calls, calls

@@ -168,3 +168,22 @@ def test_wandb_rows_beyond_the_limit_get_one_warning(capsys):
     for step in range(4, 9):
         recent.remember(step, True, b"row")
     assert capsys.readouterr().err.count("could lose some of them") == 1
+
+
+def test_wandb_without_a_private_name_stays_silent_with_a_notice(tmp_path):
+    code = """if True:
+        from keepstep.transparent import notices, sandbox
+        from keepstep.transparent.integrations import catalog
+        sandbox.enter()
+        import wandb
+        starter = wandb.sdk.wandb_init._WandbInit
+        make_settings, set_suffix = starter.make_run_settings, starter.set_sync_dir_suffix
+        del starter.set_sync_dir_suffix  # as in release 0.19.6
+        catalog.watch()
+        starter.set_sync_dir_suffix = set_suffix
+        assert starter.make_run_settings is make_settings
+        assert wandb.init(mode="offline").disabled
+        print(*notices.take_unsent())
+    """
+    done = run(tmp_path, code)
+    assert "so a replacement logs nothing to the run" in done.stdout, done.stderr
