@@ -23,7 +23,8 @@ from keepstep.patching.patches import Patches
 _DIRECTORY = "=directory"
 _SCRIPT_DIRECTORY = "=script"
 # Libraries publish their helper processes and local caches under such names. A replacement has set up its own.
-_PROCESS_RESOURCE = re.compile(r".*_(SERVICE|PID|FD)|.*CACHE.*")
+_HELPER_PROCESS = re.compile(r".*_(SERVICE|PID|FD)")
+_PROCESS_RESOURCE = re.compile(rf"{_HELPER_PROCESS.pattern}|.*CACHE.*")
 # A long random word under such a name identifies a run, and is no key.
 _RUN_NAME = re.compile(r"(.*_)?(ID|UUID|NAME|DIR|DIRECTORY|FOLDER|PATH|FILE)")
 _MIN_SOURCE_CHARS = 4  # a shorter value occurs within others by chance
@@ -171,6 +172,9 @@ class ScriptEnvironment:
     def _note_training(self, changes: Mapping[str, str | None]) -> None:
         """No setup repeats these changes, so they apply everywhere, unless they would replace another placement."""
         for name, value in changes.items():
+            # A replacement starts its helpers after the setup, when it attaches them, and they end with it.
+            if _HELPER_PROCESS.fullmatch(name):
+                continue
             stored = self._portable(value) if name == _DIRECTORY and value else value
             sources = [name] if PLACEMENT_NAME.fullmatch(name) else []
             self._training.update({name: self._assignment(stored, sources)})

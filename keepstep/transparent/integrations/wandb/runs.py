@@ -90,6 +90,7 @@ class WandbRuns(ExternalResource):
         self._init = wandb.init
         self._runs: dict[str, _Run] = {}
         self._resuming: dict[str, Any] | None = None
+        self._unreachable: set[str] = set()
         self._unjoined: set[str] = set()
         self._proto = sys.modules["wandb.proto.wandb_internal_pb2"]
         starter = sys.modules["wandb.sdk.wandb_init"]._WandbInit
@@ -177,7 +178,7 @@ class WandbRuns(ExternalResource):
         """Return the run with this identity. In the sandbox, or without an identity, it is a disabled one."""
         if identity in self._runs:
             return self._runs[identity].run
-        if sandbox.active() or not identity:
+        if sandbox.active() or not identity or identity in self._unreachable:
             run = self._wandb.run or self._init(mode="disabled")
             if identity:
                 run._keepstep_identity = identity
@@ -191,11 +192,14 @@ class WandbRuns(ExternalResource):
         }
         self._resuming = fields
         try:
-            return self._init(
-                **arguments, resume=None if fields["mode"] in ("offline", "dryrun") else "allow"
-            )
+            run = self._init(**arguments, resume=None if fields["mode"] in ("offline", "dryrun") else "allow")
         finally:
             self._resuming = None
+        # `silence` has reported the error. A server that is down must not cost the recovery.
+        if run is None:
+            self._unreachable.add(identity)
+            return self.open(identity)
+        return run
 
     def describe_library(self) -> tuple[Any, ...]:
         if not self._runs and self._wandb.run is not None:
@@ -216,6 +220,8 @@ class WandbRuns(ExternalResource):
             self._wandb.run.finish()  # the warm-up's; the lost rank had finished its own
         for identity, config, metrics, step, calls in filter(None, description or ()):
             run = self.open(identity)
+            if identity in self._unreachable:
+                continue
             run.config.update(json.loads(config) | run.config._items, allow_val_change=True)
             for metric in metrics:
                 run._interface._publish_metric(self._proto.MetricRecord.FromString(metric))

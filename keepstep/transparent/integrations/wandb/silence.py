@@ -24,7 +24,7 @@ class WandbSilence(ExternalResource):
     classes = ("wandb.sdk.wandb_run:Run",)
     silenced = ("init", "login")
     exempt_modules = ("wandb", "sentry_sdk")
-    consequence = "a warm-up may start a run of its own"
+    consequence = "a warm-up may start a run of its own, or a replacement may log nothing"
     _targets = ("teardown",)
 
     def _install(self, module: Any, patches: Patches) -> None:

@@ -187,3 +187,24 @@ def test_wandb_without_a_private_name_stays_silent_with_a_notice(tmp_path):
     """
     done = run(tmp_path, code)
     assert "so a replacement logs nothing to the run" in done.stdout, done.stderr
+
+
+def test_a_wandb_run_that_cannot_be_opened_is_restored_as_a_disabled_one(tmp_path):
+    code = """if True:
+        import os
+        from keepstep.transparent import notices, sandbox
+        from keepstep.transparent.integrations import catalog
+        from keepstep.transparent.snapshot.rules import rule_for
+        sandbox.enter()
+        catalog.watch()
+        import wandb
+        wandb.init()
+        sandbox.leave()
+        os.environ["WANDB_SERVICE"] = "damaged"
+        run = rule_for(wandb.Run).create(wandb.Run, '{"run_id": "lost", "mode": "offline"}', None)
+        run.log({"loss": 1})
+        wandb.log({"loss": 1})
+        print(*notices.take_unsent())
+    """
+    done = run(tmp_path, code)
+    assert "a replacement may log nothing" in done.stdout, done.stderr
