@@ -57,6 +57,7 @@ nav:
       - guides/checkpoints.md
       - guides/resuming-with-changes.md
       - guides/trackers.md
+      - guides/rollouts.md
       - guides/external-resources.md
       - guides/gpus.md
   - Operate a job:

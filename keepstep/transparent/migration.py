@@ -15,6 +15,7 @@ from keepstep.core.events import MigrationSourceReady, MigrationSourceStopped, M
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.transparent.external import takeovers
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import priority
@@ -98,7 +99,9 @@ class TransparentMigrationSource:
     def before_vote(self, generation: Generation) -> None:
         """Note whether the ranks may go on without results that this worker holds."""
         with self._session.lock:
-            self.stale |= self._session.worker in generation.donors and not self._paused
+            if self._session.worker in generation.donors:
+                self.stale |= not self._paused
+                takeovers.record(self._session)
 
 
 class TransparentMigrationTarget:

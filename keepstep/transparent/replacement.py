@@ -20,6 +20,7 @@ from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.rows import undo_changes
@@ -163,6 +164,7 @@ class Replacement:
         report_inexact(
             self._session, "; ".join(filter(None, (self._inexact_reason, loaders.after_restore())))
         )
+        takeovers.record(self._session)
         self._on_restored(self._planned[1], optimizer)
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:

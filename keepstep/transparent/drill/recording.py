@@ -21,8 +21,9 @@ from keepstep.transparent.drill.room import mebibytes
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums
 
-#: The functions of libraries, as `module.name`, whose collectives carry timings for a log. Integrations add them.
-SENDERS_OF_TIMINGS: set[str] = set()
+#: The functions, as `module.name`, whose collectives carry timings for a log or the answers of a silenced server.
+#: A drill cannot have the rank's inputs for those. Integrations add them.
+UNCOMPARED_SENDERS: set[str] = set()
 
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)
@@ -69,9 +70,9 @@ def _meaningful(op: str, tensor: Tensor) -> Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def _sends_timings() -> bool:
+def _is_in_uncompared_sender() -> bool:
     return any(
-        f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}" in SENDERS_OF_TIMINGS
+        f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}" in UNCOMPARED_SENDERS
         for frame, _ in traceback.walk_stack(sys._getframe())
     )
 
@@ -160,7 +161,7 @@ class Player(Tap):
             results = [_recorded(output, parts) for output in outputs]
         except (RuntimeError, ValueError, StopIteration):
             self._diverged(f"its {op} has other sizes than the rank's")
-        if not self.other_inputs and _checksums(op, inputs) != call.inputs and not _sends_timings():
+        if not self.other_inputs and _checksums(op, inputs) != call.inputs and not _is_in_uncompared_sender():
             self.other_inputs = op
         copy_all(outputs, results)
         return True

@@ -57,7 +57,7 @@ def _adapt_loader(module: ModuleType, patches: Patches) -> None:
 def _adapt_metrics(module: ModuleType, patches: Patches) -> None:
     from keepstep.transparent.drill import recording
 
-    recording.SENDERS_OF_TIMINGS.add(f"{module.__name__}.reduce_metrics")
+    recording.UNCOMPARED_SENDERS.add(f"{module.__name__}.reduce_metrics")
 
 
 class _CheckpointFiles:

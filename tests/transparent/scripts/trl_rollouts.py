@@ -1,0 +1,61 @@
+"""A trainer of TRL that generates with the stand-in for vLLM: `trl_rollouts.py GRPO|RLOO SETTINGS_AS_JSON [--doomed]`.
+
+With --doomed, the first spare dies once it has taken over a rank and received rollouts.
+"""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "site-packages"))
+
+import datasets
+import rollout_marks
+import tiny_lm
+import transformers
+import trl
+from marks import mark
+
+seeds = []  # the server starts each completion with the seed of its request
+
+
+def reward(completion_ids, **_):
+    mark("scoring")
+    is_doomed = "--doomed" in sys.argv and os.environ.get("KEEPSTEP_WORKER") == "2"
+    if is_doomed and not sys.modules["keepstep.transparent.sandbox"].active():
+        os.kill(os.getpid(), signal.SIGKILL)
+    seeds.append(completion_ids[0][0])
+    return [sum(token % 7 for token in tokens) / 10 for tokens in completion_ids]
+
+
+rollout_marks.install()
+transformers.set_seed(0)
+arguments = getattr(trl, f"{sys.argv[1]}Config")(
+    "run",
+    use_cpu=True,
+    bf16=False,
+    gradient_checkpointing=False,
+    ddp_backend="gloo",
+    per_device_train_batch_size=4,
+    num_generations=4,
+    max_completion_length=12,
+    learning_rate=1e-3,
+    beta=0.0,
+    logging_steps=3,
+    save_strategy="no",
+    report_to="none",
+    use_vllm=True,
+    **json.loads(sys.argv[2]),
+)
+trainer = getattr(trl, f"{sys.argv[1]}Trainer")(
+    tiny_lm.model(),
+    reward,
+    arguments,
+    train_dataset=datasets.Dataset.from_dict({"prompt": tiny_lm.texts(16)}),
+    processing_class=tiny_lm.tokenizer(),
+)
+trainer.train()
+tiny_lm.write_history(trainer)
+Path(f"seeds{arguments.process_index}.json").write_text(json.dumps(seeds))

@@ -1,0 +1,125 @@
+"""TRL's real trainers and client, with a stand-in for vLLM.
+
+The server samples differently for each request. So the baseline runs last, against a server that has the seeds of the
+rollouts on which the protected job has trained. It gets equal rollouts only if both servers had equal weights.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import signal
+from itertools import groupby
+
+from tests.support.job import free_port
+from tests.support.rollout_server import rollout_server
+from tests.support.waiting import wait_until
+from tests.transparent.harness import (
+    Call,
+    JobDescription,
+    Kill,
+    Stop,
+    assert_continues,
+    assert_equivalent,
+    check,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.commands import command
+from tests.transparent.harness.drills import WAIT_S, Drills, drill_results
+
+# Without TRL, which looks for vLLM when it is imported.
+LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama", "datasets", "peft")
+ASKED_AGAIN = "asked the vLLM server for rollouts"
+CONNECT = "init_weight_transfer_engine"
+
+
+def server_job(trainer, port, *flags, **settings):
+    settings |= {
+        "vllm_mode": "server",
+        "vllm_server_base_url": f"http://127.0.0.1:{port}",
+        "vllm_group_port": free_port(),
+    }
+    return JobDescription(
+        "trl_rollouts.py",
+        [trainer, json.dumps(settings), *flags],
+        preload=LIBRARIES,
+        options=("--require-protection",),
+        unverified=ASKED_AGAIN,
+    )
+
+
+def trained_seeds(outcome):
+    assert outcome.exit_code == 0, outcome.describe()
+    return json.loads((outcome.outputs / "seeds0.json").read_text())
+
+
+def without_repeats(versions):
+    return [version for version, _ in groupby(versions)]
+
+
+def test_grpo_loses_no_step_wherever_rank_0_dies(tmp_path):
+    port = free_port()
+    job = server_job("GRPO", port, max_steps=28)
+    places = ("sending weights", "weights sent", "generating", "sizes broadcast", "scoring")
+    plan = [Drills(), Kill(at="scoring"), *(Kill(ranks=(0,), at=place) for place in places)]
+    with rollout_server(port=port) as server:
+        outcome = run_protected(tmp_path / "protected", job, plan)
+    with rollout_server(trained_seeds(outcome), port) as expected:
+        assert_equivalent(run_baseline(tmp_path / "baseline", job), outcome)
+
+    assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
+    assert [incident["bit_exact"] for incident in outcome.incidents] == [True] + [False] * len(places)
+    assert all(ASKED_AGAIN in incident["unverified"] for incident in outcome.incidents[1:])
+    assert "rank 0 gets its rollouts from a vLLM server" in outcome.console
+
+    # Until the first new rank 0 greets it, the server has seen nothing of the drills, the spares and rank 1's warm-up.
+    undisturbed = server.requests.index("health", 1)
+    assert server.requests[:undisturbed] == expected.requests[:undisturbed]
+    assert server.requests.count("health") == server.requests.count(CONNECT) == 1 + len(places)
+    assert without_repeats(server.versions) == expected.versions
+    assert server.rejected == ["update_weights", "start_weight_update"]
+
+
+def test_rloo_reconnects_after_a_lost_migration_target_and_a_resume(tmp_path):
+    port = free_port()
+    job = server_job("RLOO", port, "--doomed", max_steps=36, gradient_accumulation_steps=2)
+    job = dataclasses.replace(job, checkpoints=tmp_path / "checkpoints")
+    migration = dataclasses.replace(command("migrate", "--rank", "0"), pace_s=4.0)
+    with rollout_server(port=port) as server:
+        plan = [Drills(), migration, Stop(0, number=signal.SIGTERM, launcher_only=True)]
+        first = run_protected(tmp_path / "first", job, plan)
+    assert not first.pending, first.describe()
+    with rollout_server(port=port) as new_server:
+        resumed = run_protected(tmp_path / "resumed", job, after=first)
+    with rollout_server(trained_seeds(resumed), port) as expected:
+        assert_continues(run_baseline(tmp_path / "baseline", job), first, resumed)
+
+    workers = without_repeats(generation["ranks"][0] for generation in first.ledger("generation"))
+    assert workers == [0, 2, 0, 3], "the source must get its rank back when the first target dies"
+    assert server.requests.count(CONNECT) == len(workers)
+    assert set(server.versions + new_server.versions) == set(expected.versions)
+    assert not server.rejected + new_server.rejected
+
+
+def logged(run_dir, text):
+    return sum(path.read_text().count(text) for path in run_dir.glob("logs/*.stdout"))
+
+
+def test_colocated_engine_trains_unprotected(tmp_path):
+    job = JobDescription("trl_rollouts.py", ["GRPO", json.dumps({"max_steps": 4})], preload=LIBRARIES)
+    outcome = check(tmp_path, job)
+    assert "protection off" in outcome.console
+    assert "runs a vLLM engine in the training process" in outcome.console
+    assert logged(outcome.run_dir, "an engine is built") == job.ranks
+
+
+def test_idle_spare_builds_no_engine(tmp_path):
+    def await_spare(run_dir):
+        wait_until(lambda: logged(run_dir, "before the engine") == 3, WAIT_S, "the spare to start")
+
+    outcome = run_protected(
+        tmp_path, JobDescription("early_engine.py"), [Call(0, await_spare, pace_s=WAIT_S)]
+    )
+    assert outcome.exit_code == 0, outcome.describe()
+    assert logged(outcome.run_dir, "an engine is built") == 2
