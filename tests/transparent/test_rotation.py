@@ -6,7 +6,15 @@ import dataclasses
 
 import pytest
 
-from tests.transparent.harness import JobDescription, Kill, assert_equivalent, run_baseline, run_protected
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    assert_equivalent,
+    check,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.drills import Drills
 from tests.transparent.harness.plan import CATCH_UP
 
 ROTATING = JobDescription("rotating.py", preload=("numpy", "safetensors.torch"))
@@ -46,3 +54,7 @@ def test_effects_without_a_journal_are_reported(tmp_path):
     assert "counts0 is a writable memory map" in file_reasons(outcome)[0]
     assert "a step was counted twice. Keepstep: this code ran twice" in outcome.console
     assert outcome.exit_code == 1
+
+
+def test_replacement_completes_a_directory_that_is_named_after_the_time(tmp_path):
+    check(tmp_path, JobDescription("dated_checkpoints.py"), [Drills(), Kill(at="named", ranks=(0,))])

@@ -17,7 +17,9 @@ import re
 import shutil
 import stat
 import subprocess
+import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -33,6 +35,7 @@ from keepstep.transparent.journal.operations import (
     JournalWriter,
 )
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
+from keepstep.transparent.journal.timestamps import Timestamps
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
@@ -41,6 +44,7 @@ from keepstep.transparent.sandbox.view import WRITE_FLAGS
 _IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents")
 _RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
 _MAX_COMMAND_CHARS = 200
+_NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}
 
 
 class _Suspension(threading.local):
@@ -83,6 +87,7 @@ class Interceptor:
         self._appending: list[_OpenFile] = []
         self._diverted: list[_OpenFile] = []  # opened by a replay under another name
         self._reads: Patches | None = None
+        self._timestamps = Timestamps()  # of the main thread
         patches = Patches()
         for name, effect in (("remove", Effect.REMOVE), ("unlink", Effect.REMOVE), ("rmdir", Effect.RMDIR)):
             patches.function(os, name, functools.partial(self._with_path, effect))
@@ -95,6 +100,7 @@ class Interceptor:
         patches.function(os, "open", self._os_open)
         patches.function(builtins, "open", self._open)
         patches.function(os, "system", self._system)
+        patches.function(time, "strftime", self._format_time)
         patches.spread()
         patches.method(subprocess.Popen, "_execute_child", self._execute_child)
         patches.method(logging.FileHandler, "handle", self._log)
@@ -152,6 +158,7 @@ class Interceptor:
             self._release(opened)
         with self._lock:
             self.writer = None
+            self._timestamps = Timestamps()
 
     def watch(self, file: Any, path: str) -> None:
         """Journal the writes to a file that is open for appending, for as long as it is."""
@@ -271,12 +278,21 @@ class Interceptor:
         with self._lock, self.suspended:
             if self.writer is None or not self._is_repeated_thread():  # a task's segment may end at any time
                 return None
+            if effect in _NAMING:
+                self.writer().add_timestamps(self._timestamps.within(f"{path}\0{target}"))
             return self.writer().announce(effect, path, target)
 
     def _conclude(self, position: int, error: int) -> None:
         with self._lock:
             if self.writer is not None and self._is_repeated_thread():
                 self.writer().conclude(position, error)
+
+    def _format_time(self, original: Callable[..., str], /, *args: Any) -> str:
+        text = original(*args)
+        if threading.get_ident() != self._thread or not self.is_journaled():
+            return text
+        with self._lock:
+            return self._timestamps.result(sys._getframe(2), text)  # above this method and its stand-in
 
     def _system(self, original: Any, /, command: Any) -> Any:
         self._note_program(command)
@@ -371,6 +387,7 @@ class Interceptor:
     def begin_replay(self, replay: FileReplay) -> None:
         """Answer from `replay`, until `end_replay`."""
         self.replay = replay
+        self._timestamps.inherited = replay.timestamps
         patches = self._reads = Patches()
         patches.function(os, "stat", self._status)
         patches.function(os, "lstat", functools.partial(self._status, follow_symlinks=False))

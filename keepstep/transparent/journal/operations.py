@@ -8,7 +8,7 @@ import enum
 import json
 import os
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -122,10 +122,16 @@ class JournalWriter:
         """Begin with the operations of this rank's earlier workers."""
         for operation in journal.operations:
             self._add(operation)
+        self.add_timestamps(journal.timestamps)
         self._append(_line({"inherited": True}))
         if journal.full:
             self._close()
         self._store(self._pages, True)
+
+    def add_timestamps(self, timestamps: Mapping[str, str]) -> None:
+        """Add the formatted times in the path of the next operation, with which they are stored."""
+        if timestamps and not self.full:
+            self._append(_line({"timestamps": timestamps}))
 
     def announce(self, effect: Effect, path: str, target: str = "") -> int | None:
         """Store an operation that is about to happen. Returns its position, or None if the journal is full."""
@@ -199,12 +205,14 @@ class SegmentJournal:
     Attributes:
         full: They did more.
         stalled: A replacement has been lost too, without having added an operation.
+        timestamps: The formatted times in their paths, for `Timestamps.inherited`.
     """
 
     operations: list[FileOperation] = field(default_factory=list)
     host: str = ""
     full: bool = False
     stalled: bool = False
+    timestamps: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def decode(cls, pages: Sequence[bytes]) -> SegmentJournal:
@@ -216,6 +224,7 @@ class SegmentJournal:
                 journal.operations[entry["position"]].error = entry["error"]
             elif isinstance(entry, dict):
                 journal.host, journal.full = entry.get("host", journal.host), journal.full or "full" in entry
+                journal.timestamps.update(entry.get("timestamps", {}))
             else:
                 effect, path, target, before, error, truncated = entry
                 states = {name: state and FileState(*state) for name, state in before.items()}

@@ -54,6 +54,7 @@ class FileReplay:
     """
 
     def __init__(self, journal: SegmentJournal, report: Callable[[str], None]) -> None:
+        self.timestamps = journal.timestamps
         self._report = report
         if journal.full:
             report(FULL)

@@ -19,6 +19,7 @@ import tempfile
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from os import remove
 from pathlib import Path
 
@@ -84,6 +85,14 @@ def random_temporary_name():
     with tempfile.NamedTemporaryFile("w", dir=".", delete=False) as file:
         file.write("new")
     os.replace(file.name, "last.pt")
+
+
+def named_after_the_time():
+    for number in range(2):
+        name = f"out/{datetime.now():%H%M%S.%f}"
+        os.mkdir(name)
+        save(f"{name}/model.bin")
+        os.rename(name, f"out/done-{number}")
 
 
 def oldest_of_a_list():

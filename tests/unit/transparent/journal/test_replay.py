@@ -30,7 +30,7 @@ def runs_of(name, folder):
     [
         *("last_to_previous", "first_save", "shifted_backups", "temporary_name", "random_temporary_name"),
         *("oldest_of_a_list", "all_but_the_newest", "staged_directory", "emptied_directory", "latest_link"),
-        *("rewritten_history", "appended_rows", "log_records", "marker"),
+        *("rewritten_history", "appended_rows", "log_records", "marker", "named_after_the_time"),
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
     ],
 )
