@@ -31,6 +31,7 @@ from keepstep.transparent import notices, sandbox
 from keepstep.transparent.external import service
 from keepstep.transparent.integrations import catalog
 sandbox.enter()
+sandbox.reveal()  # the test's files may be from the clock tick in which this process started
 catalog.watch()
 from library import Client, calls, post
 def take_over():
