@@ -42,6 +42,8 @@ class Rank:
             device_type="cpu",
             retired_stores=[],
             log=print,
+            checks=SimpleNamespace(failed=lambda *report: None),
+            machine=SimpleNamespace(step_count=0),
         )
         self.collectives = Collectives(self.session, lambda: dict(enumerate(shards)))
         self.diverged: list[str] = []
