@@ -23,6 +23,7 @@ from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.errors import UsageError
 from keepstep.inputs.files import read_text
 from keepstep.inputs.secret_values import conceal
+from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import read_progress
 from keepstep.ledger.checkpoints import list_checkpoints
 
@@ -130,9 +131,9 @@ def choose_number(
     is_alone = position == 1 and owners.keys() == {1}
     for number in sorted((number for number in owners if owners[number].matches(job)), key=distance):
         differs = owners[number].script is not None and owners[number].details != job.details
-        if (is_alone or not (differs and _is_finished(numbered(first, number)))) and claim(number):
+        if not (differs and _is_finished(numbered(first, number))) and claim(number):
             return number
-    if is_alone and _continues(first, owners[1], job, with_changes=with_changes) and claim(1):
+    if is_alone and _continues(first, owners[1], job, with_changes=with_changes, warn=warn) and claim(1):
         return 1
     number = next(number for number in itertools.count(position) if number not in owners and claim(number))
     if number != position:
@@ -144,16 +145,27 @@ def choose_number(
     return number
 
 
-def _continues(directory: Path, owner: JobCommand, job: JobCommand, *, with_changes: bool) -> bool:
-    """Whether a job with other arguments is the only earlier one, changed. Raises UsageError if that is unclear."""
+def _continues(
+    directory: Path, owner: JobCommand, job: JobCommand, *, with_changes: bool, warn: Callable[[str], None]
+) -> bool:
+    """Whether a job that differs from the only earlier one is that one, changed. Raises UsageError if unclear."""
     if not _is_finished(directory):  # so no sweep has skipped it
         return True
-    if owner.without_length().matches(job.without_length()):
+    if not owner.matches(job) and owner.without_length().matches(job.without_length()):
         return True
-    if with_changes and owner.script in (None, job.script):
+    if owner.script is None:
+        warn(
+            f"warning: continuing the finished job in {directory}, which had other arguments. If this is the "
+            "next job of a sweep instead, stop it and give it another --checkpoint-dir"
+        )
+        return True
+    if not os.path.exists(directory / UNFINISHED_COMMAND):
+        return True
+    if with_changes and owner.script == job.script:
         raise UsageError(
-            f"{directory} belongs to a finished job with other arguments. If this is another job, start it "
-            f"without {CHANGES_FLAG}. To continue the finished one, give the script itself to keepstep run"
+            f"{directory} belongs to a finished job with other arguments or settings, whose command was then "
+            f"interrupted or failed. If this is the next job of a sweep, start it without {CHANGES_FLAG}. "
+            f"To continue the finished one, delete {directory / UNFINISHED_COMMAND}"
         )
     return False
 

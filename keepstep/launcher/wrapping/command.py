@@ -27,6 +27,7 @@ from keepstep.launcher.wrapping.context import (
     CONTEXT_VARIABLE,
     DIRECT_COMMAND,
     SITE_DIRECTORY,
+    UNFINISHED_COMMAND,
     WrapperContext,
     shell_exit_code,
     start_child,
@@ -156,6 +157,9 @@ class _WrappedCommand:
         if self._signalled:  # a shell dies at once, while its job may still drain or save
             stopped = [job for job in jobs if job.pid in self._stopped_pids]
             return stopped[-1].exit_code if stopped and stopped[-1].exit_code != EXIT_INTERNAL else code
+        if code == 0 and len(jobs) == 1 and context.claim_file(1).exists():
+            with contextlib.suppress(OSError):
+                Path(context.flags["checkpoint_dir"], UNFINISHED_COMMAND).unlink()
         if jobs and context.subcommand == "controller":  # a scheduler acts on the controller's code
             if jobs[0].exit_code == EXIT_USAGE:
                 raise UsageError(f"the job of {self._name} could not start")

@@ -16,6 +16,8 @@ from typing import Any
 CONTEXT_VARIABLE = "KEEPSTEP_WRAPPER"
 SITE_DIRECTORY = str(Path(__file__).with_name("site"))
 DIRECT_COMMAND = "keepstep run --nproc-per-node N SCRIPT"
+# A file in the first checkpoint directory, until the command has succeeded with that one job and so is no sweep.
+UNFINISHED_COMMAND = "command-unfinished"
 _PR_SET_PDEATHSIG = 1
 
 
@@ -67,6 +69,10 @@ class WrapperContext:
     def notice_file(self) -> Path:
         """A file that exists if unprotected ranks have been reported since the last job started."""
         return Path(self.folder, "notice")
+
+    def claim_file(self, number: int) -> Path:
+        """Return a file that exists if a job of this command has chosen that checkpoint directory."""
+        return Path(self.folder, f"checkpoints-{number}")
 
     def job_file(self, number: int) -> Path:
         """Return the file with a job's PID, its start time and, once it has ended, its exit code."""

@@ -11,6 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.core.checkpoints.types import TrainingProgress
+from keepstep.ledger.checkpoint_progress import write_progress
 from tests.support.job import KEEPSTEP, Job, free_port
 from tests.support.waiting import wait_until
 
@@ -159,3 +161,19 @@ def test_sweep_that_skips_a_finished_job_gives_the_next_its_own_checkpoints(job,
     start(job, sweep, "--checkpoint-dir", "ck", "--resume-with-changes", SEEDS="2 3").wait(120)
     assert job.exit_codes() == [0, 0], job.output
     assert re.findall(r"/(ck\S*) has no checkpoint", job.output)[-2:] == ["ck-2", "ck-3"], job.output
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "directory"),
+    [
+        (f"{INNER} --no-python echo --lr $VALUE", ["--resume-with-changes"], "ck"),
+        (f"SEED=$VALUE {INNER} --no-python echo; kill $$", [], "ck-2"),
+    ],
+    ids=["ended", "interrupted"],
+)
+def test_finished_job_is_continued_only_if_its_command_has_ended(job, tmp_path, script, options, directory):
+    options = ["--checkpoint-dir", str(tmp_path / "ck"), *options]
+    start(job, script, *options, VALUE="1").wait(120)
+    write_progress(tmp_path / "ck", TrainingProgress(state="finished"), "run")
+    start(job, script, *options, VALUE="2").wait(120)
+    assert re.findall(r"/(ck\S*) has no checkpoint", job.output) == ["ck", directory], job.output

@@ -8,6 +8,7 @@ import pytest
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.errors import UsageError
 from keepstep.launcher.wrapping.checkpoint_dirs import RECORD, JobCommand, choose_number, numbered
+from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import write_progress
 
 
@@ -15,7 +16,7 @@ def job(arguments="", **variables):
     return JobCommand.of(["train.py", *arguments.split()], ".", variables)
 
 
-def sweep(folder, *jobs, last="ended", with_changes=False):
+def sweep(folder, *jobs, last="ended", with_changes=False, interrupted=False):
     """Return the jobs' numbers. All but the last one finish."""
     numbers = []
     for position, command in enumerate(jobs, 1):
@@ -32,6 +33,8 @@ def sweep(folder, *jobs, last="ended", with_changes=False):
         write_progress(
             directory, TrainingProgress(state=last if position == len(jobs) else "finished"), "run"
         )
+    if interrupted:
+        (folder / "ck" / UNFINISHED_COMMAND).touch()
     return numbers
 
 
@@ -54,11 +57,21 @@ def test_only_job_can_be_changed_and_extended(tmp_path):
     assert sweep(tmp_path, job("--lr 2 --steps 9", STARTED="noon")) == [1]
 
 
-def test_next_job_is_not_taken_for_a_change_of_the_finished_one(tmp_path):
-    sweep(tmp_path, job("--seed 1"), last="finished")
+@pytest.mark.parametrize("seeded", [lambda seed: job(f"--seed {seed}"), lambda seed: job(SEED=str(seed))])
+def test_next_job_is_not_taken_for_a_change_of_the_finished_one(tmp_path, seeded):
+    sweep(tmp_path, seeded(1), last="finished", interrupted=True)
     with pytest.raises(UsageError, match="finished job with other arguments"):
-        sweep(tmp_path, job("--seed 2"), with_changes=True)
-    assert sweep(tmp_path, job("--seed 2")) == [2]
+        sweep(tmp_path, seeded(2), with_changes=True)
+    assert sweep(tmp_path, seeded(2)) == [2]
+
+
+def test_finished_job_of_release_0_3_0_continues_with_a_warning(tmp_path, capsys):
+    with tarfile.open(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    (tmp_path / "transparent-ddp/checkpoints").rename(tmp_path / "ck")
+    write_progress(tmp_path / "ck", TrainingProgress(state="finished"), "run")
+    assert sweep(tmp_path, job("ddp --lr 2"), with_changes=True) == [1]
+    assert "continuing the finished job" in capsys.readouterr().out
 
 
 def test_record_has_no_secrets(tmp_path):
