@@ -109,13 +109,36 @@ def _adapt_checkpointer(module: ModuleType, patches: Patches) -> None:
     patches.function(module, "wait_for", wait_for_save)
 
 
+def _adapt_trainer(module: ModuleType, patches: Patches) -> None:
+    """Log a save's duration instead of reducing it.
+
+    The save's thread adds that metric at any moment. In a recovery the ranks are then at different lines, so they
+    would reduce different metrics, and wait for each other.
+    """
+
+    def record_metric(original: Any, trainer: Any, name: str, value: Any, *args: Any, **kwargs: Any) -> None:
+        if name == "checkpoint/save_async_duration_s":
+            module.log.info("%s=%s", name, value)
+        else:
+            original(trainer, name, value, *args, **kwargs)
+
+    patches.method(module.Trainer, "record_metric", record_metric)
+
+
 INTEGRATIONS = (
     Integration(
         name="OLMo-core",
         distributions=("ai2-olmo-core",),
         tested=("3.0",),
-        purpose="Restores the loader's prefetching threads, and lets a replacement repeat a save on its own.",
+        purpose="Restores the loader's prefetching threads, and lets a replacement repeat a save on its own. "
+        "An asynchronous save's duration goes to the log instead of the metrics.",
         adapters=(
+            Adapter(
+                module="olmo_core.train.trainer",
+                targets=("Trainer.record_metric", "log"),
+                install=_adapt_trainer,
+                consequence="a recovery during an asynchronous save may hang",
+            ),
             Adapter(
                 module="olmo_core.train.callbacks.checkpointer",
                 targets=(
