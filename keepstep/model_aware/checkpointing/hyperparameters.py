@@ -6,12 +6,11 @@ Instead, the states of both setups are stepped to the checkpoint's position, and
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
 from torch.optim import SGD, Optimizer
-from torch.optim.lr_scheduler import ChainedScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing import schedule_length
@@ -22,11 +21,10 @@ from keepstep.model_aware.state.optimizers import load_group
 from keepstep.model_aware.state.registry import Protected
 from keepstep.model_aware.validation.update_inputs import schedulers_within
 from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.schedules import STRUCTURAL_OPTIONS, position_of, step_to
 
 States = dict[str, Any]  # by registered name
 
-# These decide which state tensors an optimizer has, or on which device.
-_STRUCTURAL = ("amsgrad", "centered", "fused", "capturable", "differentiable")
 DERIVED_KEYS = frozenset(
     ("_last_lr", "_step_count", "_is_initial", "_get_lr_called_within_step", "param_names")
 )
@@ -129,7 +127,7 @@ class Hyperparameters:
         """
         for change in self.differences(old, new):
             self._check_structure(change)
-        saved, positions = self.states(), list(map(_position, self._schedulers))
+        saved, positions = self.states(), list(map(position_of, self._schedulers))
         merged = merge(
             ValueChange((), self._stepped(old, positions), self._stepped(new, positions), saved), _resolve
         )
@@ -146,7 +144,7 @@ class Hyperparameters:
             The setup that is then in effect, and what has changed.
         """
         fitted = dict(old)
-        positions = list(map(_position, self._schedulers))
+        positions = list(map(position_of, self._schedulers))
         moved = list(positions)
         stepped = {name: item for name, item in self._named.items() if item in self._schedulers}
         functions = []
@@ -180,7 +178,7 @@ class Hyperparameters:
         adds_buffer = key == "momentum" and not isinstance(getattr(optimizer, "optim", optimizer), SGD)
         if (
             optimizer is not None
-            and (key in _STRUCTURAL or adds_buffer)
+            and (key in STRUCTURAL_OPTIONS or adds_buffer)
             and _is_on(change.old) != _is_on(change.new)
         ):
             raise UsageError(
@@ -188,25 +186,9 @@ class Hyperparameters:
             )
 
     def _stepped(self, states: States, positions: list[int]) -> States:
-        """Return what becomes of a setup's states. Schedulers with different step counts take turns evenly."""
+        """Return what becomes of a setup's states."""
         self._restore(states)
-        counts = [
-            end - _position(scheduler) for scheduler, end in zip(self._schedulers, positions, strict=True)
-        ]
-        if min(counts, default=0) < 0:
-            raise UsageError("the setup has stepped a scheduler beyond its position in the checkpoint")
-        rounds = max(counts, default=0)
-        with warnings.catch_warnings(action="ignore"):  # that the optimizer has not stepped
-            for done in range(rounds):
-                for scheduler, count in zip(self._schedulers, counts, strict=True):
-                    try:
-                        if (done + 1) * count // rounds > done * count // rounds:
-                            scheduler.step()
-                    except Exception as error:  # the script's own code may run here
-                        kind = type(scheduler).__name__
-                        raise UsageError(
-                            f"{kind} cannot repeat its {count} steps for the new settings: {error}"
-                        ) from error
+        step_to(self._schedulers, positions)
         # Other keys are left over from the checkpoint or from the other setup.
         return {
             name: {key: value for key, value in state.items() if key in states[name]}
@@ -248,12 +230,6 @@ def _is_switched_off(*values: Any) -> bool:
     return any(value is ABSENT for value in values) and all(
         value is ABSENT or value is None or value is False for value in values
     )
-
-
-def _position(scheduler: Any) -> int:
-    if isinstance(scheduler, ChainedScheduler):
-        return _position(scheduler._schedulers[0])
-    return int(getattr(scheduler, "last_epoch", 0))
 
 
 def _resolve(change: ValueChange) -> Any:
