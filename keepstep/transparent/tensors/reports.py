@@ -108,14 +108,23 @@ class StateReports:
         self._reports.write(rank, report_line(kind, step, self._digested))
 
     def _compare(self, layout: StorageLayout, step: int) -> None:
-        """Send the checksums of one share of the regions, if it is time."""
+        """Send the checksums of one share of the regions, if it is time, or of all if changes may have split them."""
         session, own = self._session, self._tensors.peers.own
         period = session.link.welcome.replica_check_steps
         interval, rounds = max(1, period // ROUNDS), min(ROUNDS, period)
-        if not period or step % interval or own is None or len(own["ranks"]) == 1:
+        if not period or own is None or len(own["ranks"]) == 1:
             return
-        share = step // interval % rounds
-        regions = [one for one in layout.regions if zlib.crc32(one.name.encode()) % rounds == share]
+        control, spec = session.checkpoints, session.link.welcome.checkpoints
+        may_have_changed = spec is not None and spec.apply_changes and control.start_step > 0
+        if may_have_changed and (control.due or step == self._first_step + 1):
+            regions = list(layout.regions)
+        elif step % interval:
+            return
+        else:
+            share = step // interval % rounds
+            regions = [
+                region for region in layout.regions if zlib.crc32(region.name.encode()) % rounds == share
+            ]
         labels = layout.labels()
         table = encode({labels[name]: entry for name, entry in table_of(regions).items()})
         lineage = session.machine.lineage.digest

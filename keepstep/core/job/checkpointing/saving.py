@@ -212,6 +212,9 @@ def _advance_save(state: JobState, save: Save, now_s: float) -> None:
         abandon(state, save)
     elif complete and save.error:
         abandon(state, save)
+    elif complete and state.divergence and not save.committer:  # found after the save was requested
+        fail(state, save, obstacle(state), now_s)
+        abandon(state, save)
     elif complete:
         _commit(state, save, now_s)
     elif save.members_version != state.members.version:
