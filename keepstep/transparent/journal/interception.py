@@ -72,6 +72,7 @@ class Interceptor:
         replay: Set while a replacement repeats the lost rank's segment.
         on_other_thread: If set, gets the renames and removals of other threads, which have no journal.
         forgive: Asked whether the removal of a missing file may succeed.
+        on_change: Gets the path of each file that a journaled call writes, replaces or removes.
     """
 
     def __init__(self) -> None:
@@ -79,6 +80,7 @@ class Interceptor:
         self.replay: FileReplay | None = None
         self.on_other_thread: Callable[[str], None] | None = None
         self.forgive: Callable[[str], bool] = lambda path: False
+        self.on_change: Callable[[str], None] = lambda path: None
         self.segment_count = 0
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
@@ -261,6 +263,7 @@ class Interceptor:
             return self._journal(effect, path, target, original)
 
     def _journal(self, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
+        self.on_change(target if effect is Effect.RENAME else path)
         if (position := self.announce(effect, path, target)) is None or effect in APPENDS:
             return original()
         try:

@@ -12,13 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
-from keepstep.transparent import sandbox
+from keepstep.transparent import launch, sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
+from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.worker.process import input_recorder
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.session.recovery_steps import report_inexact
 from keepstep.worker.session.session import Session
@@ -60,7 +62,7 @@ class FileJournal:
 
     def resume(self, record: CommitRecord) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
-        interceptor, generation = self._start(), self._session.machine.generation
+        interceptor, generation = self._start(record.route.inputs), self._session.machine.generation
         assert generation is not None
         history = History.decode(record.route.files)
         self._resumed = history.pauses is not None
@@ -88,7 +90,7 @@ class FileJournal:
         if (interceptor := self._interceptor) is None:
             # The first commit point. The patches change now, before the census looks at the libraries' globals.
             sandbox.record_first_commit()
-            self._start()
+            self._start(input_recorder.encoded())
             return
         interceptor.end_segment()
         interceptor.end_replay()
@@ -97,9 +99,13 @@ class FileJournal:
             sys.excepthook = self._excepthook
         self._writer, self._repeating = None, False
 
-    def _start(self) -> interception.Interceptor:
+    def _start(self, inputs: bytes) -> interception.Interceptor:
         interceptor = self._interceptor = interception.install()
         interceptor.forgive, self._host = self._forgive, host_identity()
+        if (control := self._session.checkpoints).enabled:
+            interceptor.on_change = WrittenInputs(
+                inputs, launch.original().directory, control.directory
+            ).note_write
         for file, path in _open_for_appending():
             interceptor.watch(file, path)
         return interceptor

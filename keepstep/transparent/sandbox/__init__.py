@@ -6,7 +6,9 @@ See docs/design/transparent/verification.md.
 from keepstep.transparent.sandbox.lifecycle import (
     active,
     before_leaving,
+    changed_inputs,
     enter,
+    keep_new_directories,
     leave,
     load_history,
     observe,
@@ -23,7 +25,9 @@ from keepstep.transparent.sandbox.lifecycle import (
 __all__ = [
     "active",
     "before_leaving",
+    "changed_inputs",
     "enter",
+    "keep_new_directories",
     "leave",
     "load_history",
     "observe",

@@ -14,7 +14,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay
+from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay, paths
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
@@ -70,6 +70,9 @@ class _Sandbox:
         """In a forked child, after its parent has left: relative paths must reach the real files too."""
         with contextlib.suppress(OSError):
             os.chdir(self.view.shadow.visible_path(os.getcwd()))
+
+    def keep_new_directories(self) -> list[str]:
+        return self._files.keep_new_directories()
 
     def leave(self) -> list[str]:
         view = self.view
@@ -179,6 +182,20 @@ def read_after_change(since_ns: int) -> str | None:
     """Return a file or directory that the script has read since `reveal`, if it has changed since `since_ns`."""
     consulted = {} if _current is None else _current.view.consulted
     return next((path for path, changed_ns in list(consulted.items()) if changed_ns >= since_ns), None)
+
+
+def changed_inputs() -> dict[str, int]:
+    """Return when each file was modified that the script has read, and that is newer than the job's first step."""
+    if _current is None:
+        return {}
+    view = _current.view
+    statuses = {path: paths.status(view.real(path)) for path in list(view.hiding.changed_inputs)}
+    return {path: found.st_mtime_ns for path, found in statuses.items() if found is not None}
+
+
+def keep_new_directories() -> list[str]:
+    """Let `leave` keep the directories that only this warm-up has created, with their files. Returns them."""
+    return [] if _current is None else _current.keep_new_directories()
 
 
 def why_no_step() -> str:

@@ -36,12 +36,14 @@ class SetupInputs:
         files: Digests by path. A path inside the job's working directory is relative to it.
         variables: Values by name, with None for a variable that was not set.
         is_complete: False if the setup may have read more files.
+        merged_ns: When a resume last merged its setup into the job's state, or 0.
     """
 
     arguments: list[str] = field(default_factory=list)
     files: dict[str, str] = field(default_factory=dict)
     variables: dict[str, str | None] = field(default_factory=dict)
     is_complete: bool = False
+    merged_ns: int = 0
 
     def encode(self) -> bytes:
         """Return JSON."""
