@@ -18,6 +18,7 @@ from keepstep.errors import ProtectionError
 from keepstep.transparent import library_limits
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
+from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.executor_tasks import tasks
@@ -143,6 +144,7 @@ class CommitCoordinator:
         self._is_unrepeatable = False  # the last update issued collectives within its commit point
         self._earliest_pass_step = 0
         self._committed_ns = 0
+        self._rate_report: RateReport | None = None  # after a resume with changes
         faults.at("setup")
         faults.begin_block()
 
@@ -158,9 +160,12 @@ class CommitCoordinator:
             parameter for optimizer in tracked_optimizers() for parameter in traits.parameters_of(optimizer)
         }
 
-    def resume(self, record: CommitRecord, optimizer: Optimizer) -> None:
+    def resume(
+        self, record: CommitRecord, optimizer: Optimizer, rate_report: RateReport | None = None
+    ) -> None:
         """Continue after the commit point of `record`, which this replacement has restored."""
         lineage = self._session.machine.lineage
+        self._rate_report = rate_report
         self._routes.resume(record)
         self._census.restored(record.state.step)
         if reason := self._script.heap.assumptions.unverified:
@@ -196,6 +201,8 @@ class CommitCoordinator:
             if session.machine.generation is generation:  # do not count time spent in a recovery
                 session.segment.count_barrier(time.monotonic_ns() - began_ns)
         session.groups.waits.end(session.segment.phase_since_ns)
+        if self._rate_report is not None:
+            self._rate_report.before_update(point.optimizer)
         session.segment.enter(Phase.UPDATE)
         self._faults.at("after_gate")
         if self._captures:

@@ -1,1 +1,1 @@
-"""Adapts a checkpoint of transparent mode to an edited script and to new settings. Start with `adaptation`."""
+"""Adapts a checkpoint of transparent mode to an edited script and to new settings. Start with `adaptation.py`."""

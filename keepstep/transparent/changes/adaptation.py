@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -22,9 +23,12 @@ from torch.optim import Optimizer
 from keepstep.transparent.capture import Captured, CommitPoint
 from keepstep.transparent.changes.merge import HeapMerge
 from keepstep.transparent.changes.relocation import OUTDATED, relocate
-from keepstep.transparent.changes.report import ChangeReport
+from keepstep.transparent.changes.report import ChangeKind, ChangeReport, SettingChange
+from keepstep.transparent.changes.review import ChangeReview, SetupCauses
+from keepstep.transparent.changes.schedules import replay_schedules
 from keepstep.transparent.changes.sources import SourceEdit, instruction_at
 from keepstep.transparent.changes.storages import StorageVersions
+from keepstep.transparent.changes.usage import ScriptUsage
 from keepstep.transparent.changes.versions import HeapVersions
 from keepstep.transparent.collectives.operations.results import ResultRenaming
 from keepstep.transparent.problems import RestoreError, list_reasons
@@ -45,6 +49,7 @@ from keepstep.transparent.tensors.pages import StorageRow
 
 _SAVED = "saved "  # marks the sites that are not yet translated
 _MAX_LISTED = 5
+_OWN_FILE_ADVICE = ", or use another --checkpoint-dir to let the script continue from its own files"
 _WORKER_POOL = "keepstep.transparent.loaders.pool.WorkerPool"
 
 
@@ -79,12 +84,20 @@ class RecordAdaptation:
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}  # by new site
         self._segments: dict[int | None, bytes] = {}  # renamed results, by the waypoint's step
         self._native: Counter[str] = Counter()
-        self._precedents: set[tuple[float, float]] | None = None
+        self._earlier: list[SettingChange] | None = None  # None until the first site is translated
         self._old_groups: dict[int, dict[str, Any]] = {}
         self._old_place = functools.cache(self._find_old_place)
         self.record = self._translated_record()
 
-    def arrive(self, point: CommitPoint, captured: Captured, waypoint: Waypoint | None) -> None:
+    @property
+    def has_new_paths(self) -> bool:
+        """Whether the script may write to other directories than before."""
+        is_edited = not all(edit.is_cosmetic for edit in self._edits.values())
+        return is_edited or any(change.has_text for change in self._earlier or ())
+
+    def arrive(
+        self, point: CommitPoint, captured: Captured, waypoint: Waypoint | None, causes: SetupCauses
+    ) -> None:
         """Translate the states at this site. `waypoint` began the segment that has just run. Raises RestoreError."""
         site, own = self._old_site(point, captured.state), captured.state
         if self.results.unknown:
@@ -103,11 +116,13 @@ class RecordAdaptation:
         self._first_heaps[own.site] = (
             without_data(own.heap) if self._merges or first is None else encode(first)
         )
-        numbers: set[tuple[float, float]] = set()
+        lines = [_new_lines(edit) for edit in self._edits.values() if not edit.is_cosmetic]
+        causes = dataclasses.replace(causes, requests=[*causes.requests, *lines])
+        changes = list(self._earlier or ())
         for state in (*(other.start for other in route.waypoints), self._saved.state):
             if state.site == site:
-                numbers |= self._translate(state, first, own, new)
-        self._precedents = numbers | (self._precedents or set())
+                changes += self._translate(state, first, own, new, point, causes)
+        self._earlier = changes
         self.record = self._translated_record()
 
     def finish(self) -> CommitRecord:
@@ -166,11 +181,18 @@ class RecordAdaptation:
         return CommitRecord(translated(self._saved.state), dataclasses.replace(route, waypoints=waypoints))
 
     def _translate(
-        self, state: CommitState, first: Image | None, own: CommitState, new: Image
-    ) -> set[tuple[float, float]]:
-        """Store the translation of `state`, and return the numbers that were taken from the new run."""
+        self,
+        state: CommitState,
+        first: Image | None,
+        own: CommitState,
+        new: Image,
+        point: CommitPoint,
+        causes: SetupCauses,
+    ) -> list[SettingChange]:
+        """Store the translation of `state`, and return the changes that were taken from the new run."""
         image, tensors = relocate(decode(state.heap), self._edits, new), state.tensors
-        report, numbers = ChangeReport(), set[tuple[float, float]]()
+        report = ChangeReport()
+        changes: list[SettingChange] = []
         if self._merges:
             if first is None:
                 raise RestoreError(
@@ -180,11 +202,11 @@ class RecordAdaptation:
             storages = StorageVersions(state.tensors, self._new_row)
             # The new setup's directory and variables stay in force, like its other settings.
             saved = without_roots(image, [*late, SETUP_ENVIRONMENT])
-            merge = HeapMerge(
-                HeapVersions(saved, first, in_version_of(new, first), storages), self._precedents
+            merge = self._merge(
+                HeapVersions(saved, first, in_version_of(new, first), storages), point, causes
             )
-            image, tensors = merge.run(), storages.merged_pages()
-            report, numbers = merge.report, merge.numbers
+            image, tensors = merge.image(), storages.merged_pages()
+            report, changes = merge.report, list(merge.changes.values())
             self._check_modules(image, late, report)
             if state is self._saved.state:
                 self.report, self._old_groups = report, merge.old_groups
@@ -195,11 +217,51 @@ class RecordAdaptation:
                 f"{path} is in use with the old code of the {node.kind} {node.name.removesuffix(OUTDATED)}"
             )
         if refused := list(dict.fromkeys(report.refused)):
-            raise RestoreError(f"these changes cannot be merged: {list_reasons(refused, _MAX_LISTED)}")
+            advice = _OWN_FILE_ADVICE if causes.own_files else ""
+            raise RestoreError(
+                f"these changes cannot be merged: {list_reasons(refused, _MAX_LISTED)}. Undo them to resume{advice}"
+            )
         self._states[state.step] = dataclasses.replace(
             state, site=own.site, heap=encode(image), tensors=tensors
         )
-        return numbers
+        return changes
+
+    def _merge(self, versions: HeapVersions, point: CommitPoint, causes: SetupCauses) -> HeapMerge:
+        """Find the changes, review them, and make those that stand. The result has the whole report."""
+        precedents = None
+        if self._earlier is not None:
+            precedents = {
+                (change.was, change.now)
+                for change in self._earlier
+                if change.kind is not ChangeKind.RATE and {type(change.was), type(change.now)} <= {int, float}
+            }
+        merge = HeapMerge(versions, precedents)
+        merge.run()
+        usage = ScriptUsage(Stack.script_frames(point.stack()), self._edits)
+        review = ChangeReview(versions, merge.changes.values(), usage, causes, self._earlier or ())
+        review.run()
+        if review.skipped:
+            merge = HeapMerge(versions, precedents, review.skipped)
+            merge.run()
+        report = merge.report
+        report.refused += review.refused + _tensor_rate_refusals(point.optimizer, merge)
+        if not report.refused:
+            edited = {
+                code.co_name
+                for edit in self._edits.values()
+                for code in edit.old.codes
+                if edit.is_edited(code)
+            }
+            replay_schedules(merge, versions, causes, edited)
+        if causes.own_files and not causes.requests:
+            report.kept.clear()  # all of that is progress
+        report.kept += review.warnings
+        report.applied += [
+            change.text
+            for change in merge.changes.values()
+            if change.kind is not ChangeKind.CODE and change.place not in review.delayed
+        ]
+        return merge
 
     def _late_modules(self, saved: Image, first: Image) -> list[str]:
         """Return the edited modules that were imported during training. Their initial variables are unknown."""
@@ -250,6 +312,22 @@ class RecordAdaptation:
         if old is None or op is None:
             return None
         return old.co_firstlineno, op.offset, (op.positions and op.positions.lineno) or 0
+
+
+def _tensor_rate_refusals(optimizer: Optimizer, merge: HeapMerge) -> list[str]:
+    """Name the settings that have become a learning rate in a tensor, which is restored with the optimizer's state."""
+    groups = (group for group in optimizer.param_groups if isinstance(group.get("lr"), Tensor))
+    rates = [float(group.get("initial_lr", group["lr"])) for group in groups]
+    return [
+        f"{change.text}, but a learning rate that is a tensor keeps its saved value"
+        for change in merge.changes.values()
+        if type(change.now) is float and any(math.isclose(change.now, rate, rel_tol=1e-6) for rate in rates)
+    ]
+
+
+def _new_lines(edit: SourceEdit) -> str:
+    added = set(edit.new.text.splitlines()) - set(edit.old.text.splitlines())
+    return b"\n".join(added).decode(errors="replace")
 
 
 def _edited_functions(edit: SourceEdit) -> list[CodeType]:

@@ -1,14 +1,31 @@
-"""The three-way merge of a snapshot: a value that the old run never changed takes the new run's value."""
+"""The three-way merge of a snapshot. It proposes the new run's value for each that the old run never changed.
+
+`review.py` decides which of these changes stand.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import os
 import time
+from collections.abc import Collection
+from pathlib import PurePath
 from typing import Any
 
+from keepstep.transparent.changes.positions import ITERABLE, POSITIONS
 from keepstep.transparent.changes.relocation import OUTDATED
-from keepstep.transparent.changes.report import ChangeReport, is_definition, plain_value, shown
+from keepstep.transparent.changes.report import (
+    ChangeKind,
+    ChangeReport,
+    Place,
+    SettingChange,
+    describe,
+    is_definition,
+    plain_value,
+    readable,
+    shown,
+)
 from keepstep.transparent.changes.storages import (
     is_module_dict,
     is_trained,
@@ -21,10 +38,13 @@ from keepstep.transparent.changes.versions import (
     HeapVersions,
     NodeVersions,
     has_same_meta,
+    is_loader_state,
     is_never_merged,
     is_opaque,
     is_script_root,
+    name_of,
     node_of,
+    variable_name,
 )
 from keepstep.transparent.external import placeholders
 from keepstep.transparent.snapshot.images.image import Image, without_roots
@@ -34,6 +54,7 @@ from keepstep.transparent.snapshot.images.nodes import (
     HeapNode,
     edges,
     is_address,
+    is_inline,
     is_member,
     links,
     with_edges,
@@ -41,7 +62,6 @@ from keepstep.transparent.snapshot.images.nodes import (
 from keepstep.transparent.snapshot.large_data.pools import dumps
 
 _PARAMS, _RATE, _INITIAL_RATE = ("key", "params"), ("key", "lr"), ("key", "initial_lr")
-_POSITION, _ITERABLE = ("part", 0), ("part", 4)  # of a pickled iterator
 _MIN_LISTED_TIME_S = 1e9  # a reading of the monotonic clock could be any number
 _MAX_SETUP_S = 6 * 3600
 
@@ -49,20 +69,28 @@ Children = dict[Any, Any]  # by label
 
 
 class HeapMerge:
-    """One merge. Call `run` once.
+    """One merge. Call `run`, and then `image`.
 
     Args:
         precedents: None at the script's first commit point. At a later one, the warm-up has computed with untrained
             weights. A float is then only taken if it has changed by the same factor as one of these (old, new) pairs.
+        skipped: The places that keep their saved values in any case.
 
     Attributes:
-        numbers: The (old, new) pairs of the numbers that were taken.
+        report: What is kept or refused.
+        changes: What has taken a new value.
         old_groups: The saved values that were replaced in each parameter group, by its `id()` in this process.
     """
 
-    def __init__(self, versions: HeapVersions, precedents: set[tuple[float, float]] | None) -> None:
+    def __init__(
+        self,
+        versions: HeapVersions,
+        precedents: set[tuple[float, float]] | None,
+        skipped: Collection[Place] = (),
+    ) -> None:
         self.report = ChangeReport()
-        self.numbers: set[tuple[float, float]] = set()
+        self.changes: dict[Place, SettingChange] = {}
+        self._skipped = skipped
         self.old_groups: dict[int, dict[str, Any]] = {}
         self._versions, self._precedents = versions, precedents
         self._saved, self._first, self._new = versions.saved, versions.first, versions.new
@@ -71,10 +99,44 @@ class HeapMerge:
         self._model_shapes = {shape_of(self._table[key]) for key in self._model} - {None}
         self._keys = dict(versions.saved_keys)  # in the result, by the key in the new run's image
 
-    def run(self) -> Image:
-        """Return the merged image. It is unusable if `report` has refusals."""
+    def run(self) -> None:
+        """Merge all objects."""
+        self._versions.storages.forget_adopted()
         for found in self._versions.common.values():
             self._merge_node(found)
+
+    def set_scheduled(self, holder: NodeVersions, name: str, saved: Any, value: Any) -> None:
+        """Overrule the merge of an item that a scheduler computes, in a parameter group or in its own attributes."""
+        label, node = ("key", name), self._table[holder.saved]
+        path = self._versions.path(holder, label)
+        children = edges(node, self._table)
+        children[label] = edges(self._saved.table[holder.saved], self._saved.table)[label]
+        old = node_of(self._saved, children[label])
+        self.changes.pop((holder.saved, label), None)
+        self.report.kept = [text for text in self.report.kept if not text.startswith(f"{readable(path)} ")]
+        if type(value) is list and old is not None:
+            items = [*old.children[:2], *map(self._stored, value)]
+            children[label] = self._add(old._replace(children=items, identities=None))
+        elif value != saved:
+            children[label] = self._stored(value)
+            self._note(ChangeKind.RATE, holder, label, describe(path, repr(saved), repr(value)))
+            self.old_groups.setdefault(holder.new, {})[name] = saved
+        self._table[holder.saved] = with_edges(node, children, node.held or ())
+
+    def _stored(self, value: Any) -> Any:
+        """Return a scheduler's result as a child. It may be one of NumPy's numbers."""
+        if not (is_inline(value) or isinstance(value, float)):
+            self.report.refuse(f"a changed scheduler computes {value!r:.80}, which is not a number")
+        return float(value) if isinstance(value, float) else value
+
+    def _note(self, kind: ChangeKind, holder: NodeVersions, label: Any, text: str, **details: Any) -> None:
+        own_name = label and variable_name(self._saved, self._saved.table[holder.saved], label)
+        name = own_name or next(filter(None, map(name_of, reversed(holder.labels()))))
+        change = SettingChange(kind=kind, holder=holder, label=label, name=name, text=text, **details)
+        self.changes[change.place] = change
+
+    def image(self) -> Image:
+        """Return the merged image. It is unusable if `report` has refusals."""
         saved, new, keys = self._saved, self._new, self._keys
         origins = {
             key: new.origins[own]
@@ -103,13 +165,12 @@ class HeapMerge:
     def _merge_node(self, found: NodeVersions) -> None:
         saved, first, new = nodes = self._nodes(found)
         own, old, fresh = self._children(found)
-        if is_never_merged(saved):
+        if is_never_merged(saved) or is_loader_state(saved):
             return
         if saved.kind in ("tensor", "stored") or storage_of(saved) is not None:
             self._merge_tensor(found)
         elif saved.kind == "generator":
-            # Elsewhere in its code, a slot may hold another loop's iterator.
-            if saved.meta == first.meta == new.meta and self._is_same(old, fresh, ("part", 0)):
+            if self._is_same(old, fresh, ("part", 0)):
                 self._merge_children(found)
         elif has_same_meta(first, new) and self._are_same(old, fresh):
             if saved.kind == "scope" and found.parent is not None and tuple(old) != tuple(fresh):
@@ -193,11 +254,14 @@ class HeapMerge:
     def _replace(self, found: NodeVersions) -> None:
         saved, _, new = self._nodes(found)
         path = self._versions.path(found)
+        if (found.saved, None) in self._skipped:
+            return
         for key in links(new):
             self._adopt([key], path)
         self._table[found.saved] = self._translated(new)._replace(born=saved.born)
-        if not is_definition(saved):
-            self.report.apply(path, shown(self._saved, [found.saved]), shown(self._new, [found.new]))
+        kind = ChangeKind.CODE if is_definition(saved) else ChangeKind.VALUE
+        text = describe(path, shown(self._saved, [found.saved]), shown(self._new, [found.new]))
+        self._note(kind, found, None, text, has_text=_has_text(self._new, [found.new]))
 
     # ---- variables, attributes and items --------------------------------------------------------
 
@@ -206,20 +270,31 @@ class HeapMerge:
         is_frame = saved.kind == "scope" and found.parent is not None
         merged = dict(own)
         for label in {**old, **fresh}:
-            if (found.parent is not None or is_script_root(label)) and not self._is_same(old, fresh, label):
+            if self._is_mergeable(found, label) and not self._is_same(old, fresh, label):
                 versions = (children.get(label, ABSENT) for children in (own, old, fresh))
                 merged[label] = self._merge_child(found, label, *versions)
         if saved.kind in SCOPES and found.parent is not None:
             self._check_renaming(found)
         if _PARAMS in own and _RATE in own:
             self._merge_group(found, merged)
-        if saved.name == "iterator" and type(position := merged[_POSITION]) is int:
-            items = plain_value(dataclasses.replace(self._saved, table=self._table), merged[_ITERABLE])
-            merged[_POSITION] = min(position, len(items)) if type(items) is range else position
+        if saved.name == "iterator" and type(position := merged[POSITIONS[saved.name]]) is int:
+            items = plain_value(dataclasses.replace(self._saved, table=self._table), merged[ITERABLE])
+            merged[POSITIONS[saved.name]] = min(position, len(items)) if type(items) is range else position
         if is_frame:
             merged = {label: merged[label] for label in fresh}
         merged = {label: child for label, child in merged.items() if child is not ABSENT}
         self._table[found.saved] = with_edges(saved, merged, {*(saved.held or ()), *(new.held or ())})
+
+    def _is_mergeable(self, found: NodeVersions, label: Any) -> bool:
+        saved, first, new = self._nodes(found)
+        if found.parent is None:
+            return is_script_root(label)
+        if (found.saved, label) in self._skipped or label == POSITIONS.get(saved.name):
+            return False
+        if saved.kind == "generator" and not saved.meta == first.meta == new.meta:
+            # Elsewhere in its code, a slot without a name may hold another loop's iterator.
+            return variable_name(self._saved, saved, label) is not None
+        return True
 
     def _merge_child(self, parent: NodeVersions, label: Any, saved: Any, first: Any, new: Any) -> Any:
         """Return the merged value of a child that differs between the two setups."""
@@ -237,21 +312,21 @@ class HeapMerge:
         was, now = plain_value(self._first, first), plain_value(self._new, new)
         if saved is not ABSENT and placeholders.is_in(now):
             return saved
-        if self._versions.is_unchanged(saved, first) and self._is_trusted(was, now):
-            if type(was) is type(now) is float and _is_clock_reading(now) and now > _MIN_LISTED_TIME_S:
-                self.report.restart_clock(path)
-            elif not (_is_unlisted(first, old) and _is_unlisted(new, fresh)) and parent.parent is not None:
-                self.report.apply(path, shown(self._saved, saved), shown(self._new, new))
-            if type(was) in (int, float) and type(now) in (int, float):
-                self.numbers.add((was, now))
-            return self._adopt(new, path)
         rest = plain_value(self._saved, saved)
-        # From Python 3.12 on, a range's iterator holds the range that remains.
-        if type(rest) is type(was) is type(now) is range and (rest.stop, was.step) == (was.stop, now.step):
-            assert own is not None
-            self.report.apply(path, repr(was), repr(now))
-            stop = max(rest.start, now.stop) if now.step > 0 else now.stop
-            return self._add(own._replace(meta=dumps(range(rest.start, stop, now.step))))
+        if holder.name == "iterator" and type(rest) is type(was) is type(now) is range:
+            return self._merge_range(parent, saved, was, now)
+        if self._versions.is_unchanged(saved, first) and self._is_trusted(was, now):
+            kind = ChangeKind.VALUE
+            text = describe(path, shown(self._saved, saved), shown(self._new, new))
+            if type(was) is float and _is_clock_reading(now):
+                kind = ChangeKind.CLOCK
+                if now > _MIN_LISTED_TIME_S:  # the value differs on every rank
+                    text = f"{readable(path)} is now a time in this job's setup"
+            elif (_is_unlisted(first, old) and _is_unlisted(new, fresh)) or parent.parent is None:
+                kind = ChangeKind.CODE
+            has_text = _has_text(self._new, new)
+            self._note(kind, parent, label, text, was=was, now=now, has_text=has_text, is_new=first is ABSENT)
+            return self._adopt(new, path)
         if new is ABSENT and holder.kind in SCOPES:
             return ABSENT
         elif own is not None and old is not None and rest is ABSENT and own.born <= self._first.header.number:
@@ -261,6 +336,20 @@ class HeapMerge:
         elif rest is not ABSENT and not _is_clock_reading(now) and not (label == _RATE and _is_group(holder)):
             self.report.keep(path, shown(self._saved, saved))
         return saved
+
+    def _merge_range(self, iterator: NodeVersions, saved: Any, was: range, now: range) -> Any:
+        """Give a running range its new limit. From Python 3.12 on, its iterator holds the range that remains."""
+        path, rest = self._versions.path(iterator, ITERABLE), plain_value(self._saved, saved)
+        if (was.stop, was.step) == (now.stop, now.step):
+            self.report.keep(path, "its saved position")
+            return saved
+        if rest.stop != was.stop and was.step == now.step:  # the script computes a limit for each pass
+            self.report.keep(path, repr(rest))
+            return saved
+        text = describe(path, repr(was), repr(range(was.start, now.stop, now.step)))
+        self._note(ChangeKind.RANGE, iterator, ITERABLE, text, was=was, now=now)
+        stop = max(rest.start, now.stop) if rest.step > 0 else now.stop
+        return self._add(self._saved.table[saved[0]]._replace(meta=dumps(range(rest.start, stop, rest.step))))
 
     def _merge_shared_variable(
         self, parent: NodeVersions, label: str, saved: Any, first: Any, new: Any
@@ -284,14 +373,15 @@ class HeapMerge:
         label, path = _INITIAL_RATE if _INITIAL_RATE in old else _RATE, self._versions.path(found, _RATE)
         rate = plain_value(self._saved, own[_RATE])
         was, now = plain_value(self._first, old.get(label)), plain_value(self._new, fresh.get(label))
-        if merged[_RATE] is own[_RATE] and was != now:
+        if merged[_RATE] is own[_RATE] and was != now and (found.saved, _RATE) not in self._skipped:
             if (
                 all(isinstance(number, int | float) for number in (rate, was, now))
                 and was
                 and self._is_trusted(was, now)
             ):
                 merged[_RATE] = float(rate * (now / was))
-                self.report.apply(path, repr(rate), repr(merged[_RATE]))
+                text = describe(path, repr(rate), repr(merged[_RATE]))
+                self._note(ChangeKind.RATE, found, _RATE, text, was=was, now=now)
             else:
                 self.report.keep(path, shown(self._saved, own[_RATE]), is_notable=True)
         replaced = {
@@ -367,6 +457,15 @@ def _has_names(node: HeapNode, children: Children) -> bool:
     if node.kind != "box" or node.meta[0] not in MAPPINGS:
         return node.kind in SCOPES
     return not any(label[0] == "nth value" for label in children)
+
+
+def _has_text(image: Image, child: Any) -> bool:
+    """Return whether a child may say where data is."""
+    node = node_of(image, child)
+    items = node.children if node is not None and node.kind == "box" else [child]
+    items = [part for item in items for part in (item if type(item) is tuple else [item])]
+    texts = [str(value) for item in items if isinstance(value := plain_value(image, item), str | PurePath)]
+    return any(" " not in text or os.path.exists(text) for text in texts)  # unlike the label "Epoch 1/10"
 
 
 def _is_cell(node: HeapNode | None) -> bool:

@@ -85,6 +85,10 @@ class StorageVersions:
         description = ("slot", slot, *description[2:])
         return node._replace(meta=description if node.kind == "storage" else (*node.meta[:4], description))
 
+    def forget_adopted(self) -> None:
+        """Prepare for another merge."""
+        self._added.clear()
+
     def merged_pages(self) -> tuple[bytes, ...]:
         """Return the checkpoint's pages with the adopted storages."""
         if not self._added:

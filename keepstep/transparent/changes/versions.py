@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import deque
 from collections.abc import Callable
@@ -20,10 +21,13 @@ from keepstep.transparent.snapshot.large_data.pools import loads
 #: Stands for a child that a node does not have.
 ABSENT: Any = object()
 
+#: What the iterator of a DataLoader shares with the loader. Its other attributes are the running epoch.
+LOADER_INPUTS = (("key", "_dataset"), ("key", "_index_sampler"))
+
 _IMMUTABLE_KINDS = ("code", "marker", "named", "pool", "single", "value")
-# These stay as saved: the order of the running epoch, random number generators, displays and machinery.
+# These stay as saved: random number generators, displays and machinery.
 _NEVER_MERGED = re.compile(
-    r"keepstep\.|rich\.|numpy\.random\.|random\.|torch\._C\.Generator|torch\.utils\.hooks\.|.*DataLoaderIter$"
+    r"keepstep\.|rich\.|numpy\.random\.|random\.|torch\._C\.Generator|torch\.utils\.hooks\."
 )
 _ADDRESSES = range(1 << 46, 1 << 48, 8)  # of objects that no snapshot holds
 
@@ -54,6 +58,13 @@ def node_of(image: Image, child: Any) -> HeapNode | None:
     return image.table[child[0]] if type(child) is list else None
 
 
+def name_of(label: Any) -> str | None:
+    """Return the variable, attribute or key that a label names."""
+    name = label[1] if type(label) is tuple and label[0] == "key" else label
+    # OmegaConf wraps each value in an object that holds it as `_val`.
+    return name if type(name) is str and name != "_val" else None
+
+
 def is_script_root(label: str) -> bool:
     """Return whether a root holds the variables of a module, frame or thread, and not the process's state."""
     return not label.startswith(("<", ADOPTED)) or "()" in label
@@ -74,6 +85,18 @@ class HeapVersions:
         ordered = sorted(self.common.values(), key=self.is_from_setup, reverse=True)
         self.saved_keys = {found.new: found.saved for found in reversed(ordered)}
 
+    @functools.cached_property
+    def counters(self) -> set[str]:
+        """The names of the whole numbers that training has changed."""
+        names = set()
+        for found in self.common.values():
+            old = edges(self.first.table[found.first], self.first.table)
+            node = self.saved.table[found.saved]
+            for label, child in edges(node, self.saved.table).items():
+                if type(child) is int and child != old.get(label):
+                    names.add(variable_name(self.saved, node, found.label if node.kind == "cell" else label))
+        return {name for name in names if name is not None}
+
     def is_from_setup(self, found: NodeVersions) -> bool:
         """Return whether the saved object is that of the first commit point, and not a later one in its place."""
         return self.saved.table[found.saved].born <= self.first.header.number
@@ -93,6 +116,8 @@ class HeapVersions:
                 is_never_merged(node) and alike(node, self.new.table[right])
             ):
                 return True
+            if node.name.endswith("DataLoaderIter") and self.new.table[right].name.endswith("DataLoaderIter"):
+                return alike(node, self.new.table[right])
             return False if left in self._new_keys and _is_mutable(node) else None
 
         return _is_equal(self.first, first, self.new, new, by_identity)
@@ -146,6 +171,19 @@ class HeapVersions:
         return common
 
 
+def variable_name(image: Image, node: HeapNode, label: Any) -> str | None:
+    """Like `name_of`, but also for the slots of a generator, which follow its code."""
+    if node.kind != "generator":
+        return name_of(label)
+    names = unpack(image.table[node.children[0][0]].meta).co_varnames
+    return names[label[1] - 1] if 0 < label[1] <= len(names) else None
+
+
+def is_loader_state(node: HeapNode) -> bool:
+    """Return whether a node holds the attributes of a DataLoader's iterator."""
+    return node.name == "builtins.dict" and "_sampler_iter" in node.children and "_dataset" in node.children
+
+
 def is_never_merged(node: HeapNode) -> bool:
     """Return whether an object keeps its saved state, whatever the new run has built."""
     is_placeholder = node.name.startswith(tuple(placeholders.type_prefixes))
@@ -167,9 +205,12 @@ def _common_links(left: Image, ours: int, right: Image, theirs: int) -> list[tup
     if is_opaque(node) or is_never_merged(node):
         return []
     others = edges(right.table[theirs], right.table)
+    children = edges(node, left.table)
+    if is_loader_state(node):
+        children = {label: children.get(label) for label in LOADER_INPUTS}
     return [
         (label, child[0], other[0] if type(other := others.get(label)) is list else None)
-        for label, child in edges(node, left.table).items()
+        for label, child in children.items()
         if type(child) is list and left.table[child[0]].kind not in _IMMUTABLE_KINDS
         if (is_script_root(label) if ours == left.header.root else not is_member(label))
     ]

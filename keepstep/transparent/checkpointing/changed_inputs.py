@@ -10,15 +10,21 @@ import contextlib
 import dataclasses
 import itertools
 import os
-from pathlib import PurePath
+import re
+from collections.abc import Mapping
+from pathlib import Path, PurePath
 
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
+from keepstep.transparent.journal.written_inputs import mark_of
 from keepstep.transparent.launch import Invocation
-from keepstep.transparent.sandbox.history import History, name_key, path_key
+from keepstep.transparent.sandbox.history import History, agent_start_ns, name_key, path_key
 from keepstep.worker.process import input_recorder, setup_inputs
 from keepstep.worker.process.setup_inputs import GENERATED, SetupInputs
 
 _MAX_ENTRIES = 2000  # of each directory that is searched for new configuration files
+_CACHED = re.compile(
+    r"/(\.?cache|\.triton|__pycache__|[^/]*_cache|cache-[^/]*|torchinductor_[^/]*)(/|$)|\.(py|so)$"
+)
 
 
 class InputComparison:
@@ -38,15 +44,19 @@ class InputComparison:
     ) -> None:
         self._identity, self._directory, self._applies = saved, invocation.directory, applies
         self._saved = SetupInputs.decode(saved.inputs.encode()) if saved.inputs else self._from_identity()
+        self._invocation = invocation
         before = History.decode(history)
         visible = [self._path(name) for name, digest in self._saved.files.items() if digest != GENERATED]
         added = self._added_beside(visible, before)
         self._hidden = [
             path for path in added if not applies and name_key(path, self._directory) in before.missed
         ]
+        self._own_names: set[str] = set()
+        self._named: list[str] = []  # by new arguments
         if applies:
             words = [word for word in invocation.command[3:] if self._is_new(word)]
-            visible += [*added, *filter(os.path.exists, map(self._path, setup_inputs.named_paths(words)))]
+            self._named = list(filter(os.path.exists, map(self._path, setup_inputs.named_paths(words))))
+            visible += [*added, *self._named]
         real = [PurePath(os.path.realpath(path)) for path in visible]
         self.history = dataclasses.replace(
             before,
@@ -84,10 +94,58 @@ class InputComparison:
                         added.append(entry.path)
         return sorted(added)
 
+    def own_files(self, modified_ns: Mapping[str, int], checkpoints: Path) -> list[str]:
+        """Return which of the files that the warm-up has read an earlier job has written, since the last merge."""
+        pauses = History.decode(self.history).pauses or ()
+        recorded = {os.path.realpath(self._path(name)): name for name in self._saved.files}
+        named = list(map(os.path.realpath, self._named))
+        started_ns = agent_start_ns()
+        for path, time_ns in modified_ns.items():
+            if not self._saved.merged_ns < time_ns < started_ns or any(
+                start < time_ns < end for start, end in pauses
+            ):
+                continue
+            if path in recorded:
+                # The sandbox hides the marks from checks and listings, but they can be opened.
+                with contextlib.suppress(OSError), open(mark_of(checkpoints, recorded[path]), "rb"):
+                    self._own_names.add(recorded[path])
+            elif not (setup_inputs.holds_settings(path) or _CACHED.search(path)) and not any(
+                map(PurePath(path).is_relative_to, named)
+            ):
+                self._own_names.add(self._name(path))
+        return sorted(self._own_names)
+
+    def requests(self) -> list[str]:
+        """Return the changes, and the text of each changed configuration file. Call `own_files` first."""
+        changes = self.finish()[0]
+        names = [
+            name
+            for name in input_recorder.finish(self._saved).files
+            if setup_inputs.file_change(name) in changes or setup_inputs.file_addition(name) in changes
+        ]
+        return [*changes, *self._read(names)]
+
+    def texts(self) -> list[str]:
+        """Return all the texts that hold the script's settings now, changed or not."""
+        invocation = self._invocation
+        root = os.path.dirname(invocation.command[2])
+        sources = [os.path.join(root, name) for name in self._identity.sources]
+        files = [name for name, digest in self._saved.files.items() if digest != GENERATED]
+        files += filter(setup_inputs.holds_settings, self._named)
+        variables = [invocation.environment.get(name, "") for name in self._saved.variables]
+        return [*invocation.command, invocation.directory, *variables, *self._read([*sources, *files])]
+
+    def _read(self, names: list[str]) -> list[str]:
+        texts = []
+        for name in names:
+            with contextlib.suppress(OSError), open(self._path(name), errors="replace") as file:
+                texts.append(file.read(setup_inputs.MAX_FILE_BYTES))
+        return texts
+
     def finish(self) -> tuple[list[str], bytes]:
         """Return the changes, and the encoded inputs that are in effect from now on."""
-        now = input_recorder.finish(self._saved)
+        now = dataclasses.replace(input_recorder.finish(self._saved), merged_ns=agent_start_ns())
+        own = set(map(setup_inputs.file_change, self._own_names))
+        changes = [change for change in self._saved.changes(now) if change not in own]
         hidden = [setup_inputs.file_addition(self._name(path)) for path in self._hidden]
-        return self._saved.changes(now) + hidden, self._saved.after_resume(
-            now, applied=self._applies
-        ).encode()
+        return changes + hidden, self._saved.after_resume(now, applied=self._applies).encode()

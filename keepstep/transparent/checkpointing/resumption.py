@@ -17,7 +17,10 @@ from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.changes import broadcast_paths
 from keepstep.transparent.changes.adaptation import RecordAdaptation
+from keepstep.transparent.changes.report import RateReport
+from keepstep.transparent.changes.review import SetupCauses
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.contents import StoredTensors
 from keepstep.transparent.checkpointing.libraries import held_libraries
@@ -28,6 +31,7 @@ from keepstep.transparent.journal import interception
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
@@ -68,7 +72,7 @@ class Resumption:
         recovery: RecoveryThread,
         stored: StoredRank,
         observer: identity.IdentityObserver,
-        on_restored: Callable[[CommitRecord, Optimizer], None],
+        on_restored: Callable[[CommitRecord, Optimizer, RateReport | None], None],
     ) -> None:
         self._session = session
         self._script = script
@@ -84,6 +88,8 @@ class Resumption:
         self._record = CommitRecord(record.state, dataclasses.replace(record.route, files=stored.history))
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}
         self._old_settings = contextlib.ExitStack()
+        self._new_directories: list[str] = []
+        self._rate_report: RateReport | None = None  # on rank 0, once changes have been applied
         self._check_identity()
         edits = observer.edits(stored.header.identity)
         merges = session.checkpoints.applies_changes or not all(edit.is_cosmetic for edit in edits.values())
@@ -93,6 +99,9 @@ class Resumption:
                 self._record, edits, script.tensors.constant_row, merges=merges
             )
             script.collectives.rename_results(self._adaptation.results)
+            if merges:
+                overridden = self._adaptation.results.overridden
+                broadcast_paths.current = broadcast_paths.BroadcastPaths(stored.inputs.texts, overridden)
         if merges and observer.changes(stored.header.identity):  # a restart would fail in the same way
             session.checkpoints.on_warm_up_error = lambda error: self._reject(_SETUP_FAILED.format(error))
         script.tensors.learn_replicas(record.state.tensors)
@@ -111,7 +120,7 @@ class Resumption:
             captured = self._warm_up.arrive(point)
             self._first_heaps.setdefault(captured.state.site, without_data(captured.state.heap))
             if self._adaptation is not None:
-                self._adaptation.arrive(point, captured, self._warm_up.waypoint)
+                self._adaptation.arrive(point, captured, self._warm_up.waypoint, self._causes())
                 self._record = self._adaptation.record
             if self._warm_up.obstacles(self._record.state):
                 return self._warm_up.continue_towards(point, self._record)
@@ -137,6 +146,11 @@ class Resumption:
         self._old_settings.close()
         self._resume(optimizer)
 
+    def _causes(self) -> SetupCauses:
+        inputs = self._stored.inputs
+        own_files = inputs.own_files(sandbox.changed_inputs(), self._session.checkpoints.directory)
+        return SetupCauses(requests=inputs.requests(), own_files=own_files)
+
     def _check_identity(self) -> None:
         self._observer.note_modules(is_user_module)
         changes = self._observer.changes(self._stored.header.identity, with_changes=self._stored.with_changes)
@@ -152,6 +166,8 @@ class Resumption:
 
     def _restore(self, point: CommitPoint) -> Restored:
         session, stored, header = self._session, self._stored, self._stored.header
+        if self._adaptation is not None and self._adaptation.has_new_paths:
+            self._new_directories = sandbox.keep_new_directories()
         notices = sandbox.leave()
         interception.install()
         launch.end_warm_up()
@@ -177,7 +193,7 @@ class Resumption:
         ]
         if reasons := "; ".join(filter(None, doubts)):
             self._session.log(f"warning: the resumed job may not be bit-identical: {reasons}")
-        self._on_restored(self._record, optimizer)
+        self._on_restored(self._record, optimizer, self._rate_report)
         self._recovery.start()
 
     def _settle_changes(self, optimizer: Optimizer) -> tuple[list[str], list[str]]:
@@ -188,15 +204,22 @@ class Resumption:
         applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         if self._adaptation is not None:
             self._script.collectives.rename_results(None)
+            broadcast_paths.current = None
             self._record, (merged, kept) = self._adaptation.finish(), self._adaptation.changes(optimizer)
             applied, ignored = applied + merged, ignored + kept
+            if applied and self._stored.header.rank == 0:
+                with self._adaptation.use_old_settings(optimizer):
+                    self._rate_report = RateReport(optimizer, session.log)
         elif applied:
             self._reject(_CANNOT_MERGE.format(applied[0]))
         # Release 0.2.0 kept none. Those of an unchanged script's warm-up stand in.
         first_heaps = self._record.route.first_heaps or ({} if changes else self._first_heaps)
+        history = History.decode(self._record.route.files)
+        history = dataclasses.replace(history, directories=(*history.directories, *self._new_directories))
         route = dataclasses.replace(
             self._record.route,
             inputs=inputs,
+            files=history.encode(),
             sources=json.dumps(source_checksums()).encode(),
             first_heaps=first_heaps,
         )

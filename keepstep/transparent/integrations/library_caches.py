@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.patching.declarations import Integration
-from keepstep.transparent.census.exemptions import exempt, exempt_first_use, exempt_instances
+from keepstep.transparent.census.exemptions import exempt, exempt_first_use
 from keepstep.transparent.snapshot.declared_types import Treatment, declare_types
 
 _CONSOLE = "console output"
@@ -38,10 +38,6 @@ def _declare_transformers() -> None:
     )
 
 
-def _declare_lightning() -> None:
-    exempt_instances("lightning_utilities.core.rank_zero.WarningCache", "the warnings that were shown")
-
-
 INTEGRATIONS = (
     Integration(
         name="Utility libraries",
@@ -49,13 +45,6 @@ INTEGRATIONS = (
         tested=(),
         purpose=f"The census ignores the caches and consoles of {', '.join(_EXEMPT_PACKAGES)}.",
         declare=_declare_utilities,
-    ),
-    Integration(
-        name="Lightning",
-        distributions=("lightning", "pytorch-lightning"),
-        tested=("2.6",),
-        purpose="The census ignores which warnings were shown.",
-        declare=_declare_lightning,
     ),
     Integration(
         name="Transformers",
