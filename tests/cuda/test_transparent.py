@@ -23,6 +23,7 @@ from tests.transparent.harness import (
     run_protected,
 )
 from tests.transparent.harness.drills import Drills
+from tests.transparent.test_change_kinds import check_kinds_of_changes
 from tests.transparent.test_changes import check_resumes_after_changes
 from tests.transparent.test_export import check_averages
 
@@ -156,6 +157,10 @@ def test_averages_are_exported(tmp_path: Path, layout: str) -> None:
 
 def test_fsdp_resumes_after_changes(tmp_path: Path) -> None:
     check_resumes_after_changes(tmp_path, JobDescription("months.py", ["fsdp", "--device", "cuda"]))
+
+
+def test_each_kind_of_change_equals_one_by_hand_or_is_refused(tmp_path):
+    check_kinds_of_changes(tmp_path, "own", "indexed", "--device=cuda")
 
 
 def test_ranks_restart_from_prestarted_processes(stub: Lane, tmp_path: Path) -> None:
