@@ -14,6 +14,7 @@ from keepstep.patching.pytorch import SUPPORTED_RELEASES
 from keepstep.transparent import library_limits
 from keepstep.transparent.integrations.gpu_communication import connection_watch
 from keepstep.transparent.integrations.gpu_kernels import autotuner_watch, why_kernels_may_differ
+from keepstep.transparent.integrations.schedule_lengths import SCHEDULE_WATCH
 
 _inductor_watch = functools.partial(
     autotuner_watch, who="torch.compile", fix="Set TORCHINDUCTOR_DETERMINISTIC=1, without max-autotune"
@@ -34,7 +35,7 @@ INTEGRATIONS = (
         name="PyTorch",
         distributions=("torch",),
         tested=SUPPORTED_RELEASES,
-        purpose="Notices symmetric memory, and kernels that Inductor or cuDNN chooses by timing.",
+        purpose="Notices symmetric memory, loaded schedules of another length, and kernels that Inductor or cuDNN chooses by timing.",
         declare=_declare,
         adapters=(
             connection_watch(
@@ -46,6 +47,7 @@ INTEGRATIONS = (
                 "torch._inductor.runtime.triton_heuristics", "CachingAutotuner.bench", matters=_is_reduction
             ),
             _inductor_watch("torch._inductor.select_algorithm", "AlgorithmSelectorCache.lookup"),
+            SCHEDULE_WATCH,
         ),
     ),
 )
