@@ -1,6 +1,7 @@
 """All models, by the name that selects their tests: `python -m pytest tests/model -k NAME`."""
 
 from tests.model import worlds as recovery
+from tests.model.checkpoints import choice
 from tests.model.checkpoints import worlds as checkpoints
 from tests.model.election import worlds as election
 from tests.model.mirrors import worlds as mirrors
@@ -11,5 +12,6 @@ SUITES = {
     "mirrors": mirrors.SUITE,
     "transparent": transparent.SUITE,
     "checkpoints": checkpoints.SUITE,
+    "own_checkpoints": choice.SUITE,
     "election": election.SUITE,
 }
