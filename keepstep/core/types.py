@@ -57,8 +57,9 @@ class Lineage:
         return tuple(reversed(self.tail))
 
 
-# Those since the script first started, since the snapshot, or since the previous run was stopped.
-OwnSavesSince = Literal["start", "snapshot", "stop"]
+# Those since the script first started, since the snapshot, since the previous run was stopped, or since this one
+# resumed. With "resume", the script has already left once, and no rank restores the snapshot.
+OwnSavesSince = Literal["start", "snapshot", "stop", "resume"]
 
 
 @message("Generation")

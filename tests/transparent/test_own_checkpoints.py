@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from keepstep.ledger.checkpoint_progress import read_progress, write_progress
 from tests.support.waiting import wait_until
 from tests.transparent.harness import Call, JobDescription, Stop, run_protected
 from tests.transparent.harness.runs import shared_baseline
@@ -77,6 +78,33 @@ def test_script_that_reads_its_checkpoint_without_resuming_gets_the_snapshot(tmp
     chain.run(*power_cut(12, at=22))
     last = chain.finish()
     assert "resumed at step 12" in last.console and "starting at" not in last.console
+    assert "last.pt, but calls no load_state_dict()" in last.console
+
+
+@pytest.mark.parametrize(("style", "code"), [("file", 0), ("dcp", 3), ("never", 3)])
+def test_old_start_time_wastes_no_job_of_a_script_that_resumes(tmp_path, style, code):
+    (clock := tmp_path / "clock").write_text("0")
+    chain = Chain(tmp_path, style, "adam", environment={"CLOCK": str(clock), "EXIT_CODE": str(code)})
+    chain.run(Stop(7, number=signal.SIGTERM))
+    clock.write_text("1000")
+    if style == "never":
+        last = chain.run()
+        assert last.exit_code == code and last.console.count("own save") == 1, last.describe()
+    else:
+        last = chain.finish()
+    assert "the script has left at step" in last.console, last.describe()
+
+
+def test_script_whose_training_ends_at_the_snapshot_does_not_start_again(tmp_path):
+    chain = Chain(tmp_path, "file", "adam", environment={"STEPS": "10"}, every="10steps")
+    (chain.run().outputs / "out/last.pt").unlink()
+    progress = read_progress(tmp_path / "checkpoints")
+    write_progress(
+        tmp_path / "checkpoints", dataclasses.replace(progress, state="ended", ended_by="stop"), "stopped"
+    )
+    last = chain.run()
+    assert "the script has left at step 10" in last.console, last.describe()
+    assert last.exit_code == 0 and "starting at" not in last.console, last.describe()
 
 
 def test_checkpoint_of_the_same_step_leaves_the_snapshot_in_use(tmp_path):

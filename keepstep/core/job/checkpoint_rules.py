@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core import events
-from keepstep.core.job import resizing, resuming
+from keepstep.core.job import early_exit, resizing, resuming
 from keepstep.core.job.checkpointing import directory, last_save, own_checkpoints, saving, signals
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.startup import discard_ranks
-from keepstep.core.state.checkpoints import ResumeChoice
+from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_USAGE
 
@@ -36,7 +36,7 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
         case events.CheckpointRejected():
             _checkpoint_rejected(state, event, now_s)
         case events.OwnCheckpointChecked():
-            if reason := own_checkpoints.own_checkpoint_checked(state, event):
+            if reason := own_checkpoints.own_checkpoint_checked(state, event, now_s):
                 discard_ranks(state, reason, now_s)
         case events.SignalDeferred():
             signals.signal_deferred(state, event, now_s)
@@ -72,6 +72,9 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
         or event.name != newest.checkpoint
         or state.stopping
     ):
+        return
+    if state.checkpoints.early_exit is not None:
+        own_checkpoints.end_as_asked(state, state.checkpoints.early_exit, now_s)
         return
     if not event.damaged:
         reason = f"cannot resume from {event.name}: {event.reason.rstrip('.')}"
@@ -137,6 +140,12 @@ def restore_checkpoint_note(state: JobState, note: Mapping[str, Any]) -> None:
         case "resumed" | "rolled_back" | "reloaded":
             checkpoints.loading, checkpoints.started = None, True
             checkpoints.choice = None
+            checkpoints.early_exit = None
+        case "left_early":
+            left = EarlyExit(
+                exit_code=note["exit_code"], reason=note["reason"], by=note["by"], step=note["step"]
+            )
+            early_exit.postpone_exit(state, left)
         case "chosen":
             checkpoints.choice = ResumeChoice(name=name, own_path=note["own_path"], step=int(note["step"]))
             checkpoints.loading = set()

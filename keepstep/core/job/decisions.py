@@ -81,6 +81,8 @@ def _advance(state: JobState, now_s: float) -> None:
             advance_startup(state, now_s)
     elif state.finishing or all_exited_cleanly(state):
         advance_finish(state, now_s)
+        if state.over is None and state.restarting and not state.finishing:  # see `early_exit`
+            advance_startup(state, now_s)
     elif state.checkpoints.last is not None:
         pass  # nothing is recovered or started during the job's last save
     elif state.config.observe and not state.restarting:

@@ -13,7 +13,12 @@ from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChose
 from keepstep.core.job.checkpointing.changes import collect_changes, report_changes
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s
-from keepstep.core.job.checkpointing.own_checkpoints import choice_for, steps_kept
+from keepstep.core.job.checkpointing.own_checkpoints import (
+    choice_for,
+    end_as_asked,
+    expected_step,
+    steps_kept,
+)
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.modes import set_mode
 from keepstep.core.job.sizes import not_bit_identical
@@ -93,7 +98,9 @@ def choose(state: JobState, now_s: float) -> None:
             break
         del checkpoints.found[0]
     if (chosen := checkpoint_to_load(state)) is None:
-        if checkpoints.rejected:
+        if checkpoints.early_exit is not None:
+            end_as_asked(state, checkpoints.early_exit, now_s)
+        elif checkpoints.rejected:
             reason = f"no checkpoint in {directory} can be loaded. {ANOTHER_DIRECTORY}"
             state.end(EXIT_USAGE, reason, now_s, by="usage")
         elif not checkpoints.started:
@@ -223,6 +230,9 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
     lost = reached - step
     choice = checkpoints.choice
     checkpoints.choice = None
+    checkpoints.early_exit = None
+    if not checkpoints.started:
+        checkpoints.expected_step = expected_step(state, generation)
     if choice is not None and choice.own_path is not None and not generation.checkpoint:
         lost = _record_own_resume(state, choice, reached)
     elif resize and state.transparent and not generation.checkpoint:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.checkpointing.saving import is_committing
+from keepstep.core.job.early_exit import end_or_check_again
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
@@ -53,7 +54,7 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
     training = not state.restarting and not state.finishing
     requested = state.transparent and not state.config.default_restart_budget
     if not (requested and training and may_restart_all(state, now_s)):
-        state.end(code, ending.reason, now_s, by=ending.by)
+        end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
         return
     state.ending, state.last_exit_code = None, code
     if state.incident is None:
@@ -150,7 +151,7 @@ def advance_finish(state: JobState, now_s: float) -> None:
         if end.text and not end.exit_code:
             state.log(f"{end.text}; all steps are committed, so the job has not failed", "warning")
     if not failed:
-        state.end(0, "all ranks have finished", now_s)
+        end_or_check_again(state, 0, "all ranks have finished", now_s)
         return
     failures = "; ".join(end.text for end in failed)
     hint = FINISH_HINT if any(end.needs_finish_hint for end in failed) else ""

@@ -113,6 +113,16 @@ class ResumeChoice:
 
 
 @dataclass(slots=True, kw_only=True)
+class EarlyExit:
+    """How a script has left at `step`, right after a resume. The other fields are those of `JobState.end`."""
+
+    exit_code: int
+    reason: str
+    by: str
+    step: int
+
+
+@dataclass(slots=True, kw_only=True)
 class DeferredSignal:
     """A worker's signal, which takes effect at `until_s`. One that `stops` ends the job if every rank has one."""
 
@@ -181,6 +191,8 @@ class CheckpointState:
         abandons: The next listing first marks the snapshots in the directory as abandoned.
         own_checks: What the members have reported about the script's own checkpoint.
         choice: The result of those reports, until all ranks have started.
+        expected_step: A resumed script that leaves before this step has not reached the end of its training.
+        early_exit: Such an exit, until the script has started again.
         loaded_size: The world size that saved the checkpoint being loaded, if it is not the job's; else 0.
         reached: The committed steps before the current restart.
         loading: The members that have yet to load the checkpoint. None once all ranks have started.
@@ -202,6 +214,8 @@ class CheckpointState:
     abandons: bool = False
     own_checks: dict[int, OwnCheckpointChecked] = field(default_factory=dict)
     choice: ResumeChoice | None = None
+    expected_step: int = 0
+    early_exit: EarlyExit | None = None
     loaded_size: int = 0
     reached: int = 0
     loading: set[int] | None = field(default_factory=set)

@@ -567,7 +567,7 @@ class JobState:
         self.failed_generations = FailedGenerations()
         return incident
 
-    def _record_end(self, exit_code: int, by: str, now_s: float) -> None:
+    def record_end(self, exit_code: int, by: str, now_s: float) -> None:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
@@ -595,7 +595,7 @@ class JobState:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
-        self._record_end(exit_code, by, now_s)
+        self.record_end(exit_code, by, now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step
         if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"

@@ -61,6 +61,7 @@ class OwnCheckpointCheck:
         runs: From when until when jobs ran in the checkpoint directory.
         saved_updates: The snapshot's result of `count_updates`.
         has_left: Whether the script has ended the previous run by itself.
+        may_restore: False if it has also ended this run, which goes on only if the script has more steps to train.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class OwnCheckpointCheck:
         runs: Sequence[tuple[int, int]],
         saved_updates: int | None,
         has_left: bool,
+        may_restore: bool,
     ) -> None:
         self._timeout_s = spec.timeout_s
         self._snapshots = os.path.realpath(spec.directory)
@@ -80,6 +82,7 @@ class OwnCheckpointCheck:
         self._runs = runs
         self._saved_updates = saved_updates
         self._has_left = has_left
+        self._may_restore = may_restore
         self._directory = os.getcwd()
         self._pid: int | None = os.getpid()  # None once the check is over
         self._session: TransparentSession | None = None
@@ -138,7 +141,8 @@ class OwnCheckpointCheck:
                 {"torch": lambda torch: self._patches.method(torch.nn.Module, "load_state_dict", self._load)}
             )
             # This rank runs alone, so its loading may wait for the others in vain.
-            self._deadline = threading.Timer(self._timeout_s, self._report, ("loaded", path))
+            outcome = "loaded" if self._may_restore else "ignored"
+            self._deadline = threading.Timer(self._timeout_s, self._report, (outcome, path))
             self._deadline.daemon = True
             self._deadline.start()
 
@@ -203,20 +207,23 @@ class OwnCheckpointCheck:
             loaded = self._staged
         if loaded is not None:
             self._report_and_wait("unusable" if _has_nan_weights(optimizer) else "loaded", loaded, ahead)
-        if self._shown is not None:
-            self._report_and_wait("ignored")
-        self._report("unaffected")
+        if self._shown is not None or not self._may_restore:
+            self._report_and_wait("ignored", self._own)
+        self._report("unaffected", self._own)
 
     def script_ended(self, error: BaseException | None) -> None:
         """Report a setup that has ended, with or without an `error`. Returns if no checkpoint can be the cause."""
         if not self._finish():
             return
+        if not self._may_restore and (error is None or self._own is None):
+            self._report_and_wait("ignored")
         if self._own is not None:
             # The sandbox makes a torn file look missing. Other errors are expected of a rank that loads alone.
             self._report_and_wait("unusable" if isinstance(error, FileNotFoundError) else "loaded", self._own)
         if self._shown is not None:
-            is_finished = self._has_left and error is None  # it has found its results
-            self._report_and_wait("loaded" if is_finished else "ignored", self._shown)
+            if self._has_left and error is None:  # it has found its results
+                self._report_and_wait("loaded", self._shown)
+            self._report_and_wait("ignored")
 
     def _finish(self) -> bool:
         """Stop observing. Returns False if that has happened before."""

@@ -108,6 +108,8 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
     since_ns = header.saved_ns
     if since == "start":
         since_ns = history.first_commit_ns or since_ns
+    elif since == "resume":
+        since_ns, _ = current
     elif since == "stop" and earlier:
         since_ns = max(last_ns for _, last_ns in earlier)
     # The end of a run that was stopped, or that the script has left, is known exactly.
@@ -120,6 +122,7 @@ def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSi
         runs=[*runs, current],
         saved_updates=header.contents.get(UPDATES),
         has_left=since == "start",
+        may_restore=since != "resume",
     )
 
 

@@ -1,6 +1,7 @@
 """Saves every 5 steps and resumes by itself: `own_checkpoints.py file|pointer|dcp|never adam|sgd [cuda]`.
 
-It also saves and leaves after SIGUSR1 or SIGHUP, and with EXIT_CODE once it has trained LIMIT steps in one job.
+It also saves and leaves after SIGUSR1 or SIGHUP, and with EXIT_CODE once it has trained LIMIT steps in one job,
+or once the file CLOCK has changed.
 """
 
 import os
@@ -13,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 STYLE, OPTIMIZER, DEVICE = (*sys.argv[1:], "cpu")[:3]
-STEPS = 24
+STEPS = int(os.environ.get("STEPS", "24"))
 if STYLE == "dcp":
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
@@ -70,6 +71,8 @@ torch.manual_seed(0)
 model = nn.parallel.DistributedDataParallel(nn.Linear(4, 4).to(DEVICE))
 optimizer = {"adam": torch.optim.Adam, "sgd": torch.optim.SGD}[OPTIMIZER](model.parameters(), lr=0.01)
 first = load()
+clock = Path(os.environ.get("CLOCK", __file__))
+started = clock.read_text()
 print(f"starting at {first}.")
 for step in range(first + 1, STEPS + 1):
     torch.manual_seed(2 * step + rank)
@@ -78,6 +81,7 @@ for step in range(first + 1, STEPS + 1):
     optimizer.zero_grad()
     dist.all_reduce(asked := torch.tensor(len(requests), device=DEVICE))
     leaves = bool(asked) or step - first == int(os.environ.get("LIMIT", "0"))
+    leaves |= clock.read_text() != started
     if leaves or step % 5 == 0:
         save(step)
     if leaves:

@@ -15,6 +15,7 @@ from keepstep.core.state.job_state import JobState
 
 def signal_deferred(state: JobState, event: SignalDeferred, now_s: float) -> None:
     checkpoints = state.checkpoints
+    checkpoints.expected_step = 0  # the script now has a reason to leave
     # A script's handler of a signal such as SIGUSR1 may only save or log, and then train on.
     stops = event.signal == "SIGTERM" or not event.has_handler
     earlier = checkpoints.signalled.get(event.worker)

@@ -7,7 +7,7 @@ import pytest
 
 from keepstep.core.actions import Persist
 from keepstep.core.checkpoints.types import TrainingProgress
-from keepstep.core.events import AgentJoined, OwnCheckpointChecked
+from keepstep.core.events import AgentJoined, OwnCheckpointChecked, SignalDeferred, WorkerFinished
 from keepstep.core.job.machine import JobMachine
 from tests.unit.core.checkpointing_job import SPEC, CheckpointingJob, stored
 from tests.unit.core.harness import of
@@ -92,3 +92,39 @@ def test_new_controller_keeps_the_choice():
     job.send(AgentJoined(node="node0", slots=2, peer="node0:1"))
     job.find(SNAPSHOT, progress=KILLED).start_ranks()
     assert [note["own_path"] for note in job.notes("resumed")] == ["last.pt"]
+
+
+def leave(job, step):
+    ranks = job.train(step).generation.ranks
+    for worker in ranks:
+        job.send(WorkerFinished(worker=worker, step=step))
+    for worker in ranks:
+        job.die(worker, 0)
+    return job
+
+
+@pytest.mark.parametrize("outcome", ["loaded", "ignored"])
+@pytest.mark.parametrize("restarts_controller", [False, True])
+@pytest.mark.parametrize("progress", [KILLED, STOPPED])
+def test_script_that_leaves_early_starts_again_once_if_it_resumes(progress, outcome, restarts_controller):
+    job = leave(resuming(progress).start_ranks(), 100)
+    if restarts_controller:
+        job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
+        job.state = job.machine.state
+        job.send(AgentJoined(node="node0", slots=2, peer="node0:1"))
+    report(job.find(SNAPSHOT).start_ranks(load=False), outcome, outcome, ahead=0)
+    if outcome == "loaded":
+        assert not job.find(SNAPSHOT).start_ranks().generation.checkpoint
+        leave(job, 5)
+    assert job.state.over.exit_code == 0
+
+
+@pytest.mark.parametrize(("progress", "step"), [(KILLED, 130), (STOPPED, 101), (FINISHED, 100), (None, 100)])
+def test_other_exits_end_the_job(progress, step):
+    assert leave(resuming(progress).start_ranks(), step).state.over
+
+
+def test_exit_on_a_signal_ends_the_job():
+    job = resuming(KILLED).start_ranks()
+    job.send(SignalDeferred(worker=0, signal="SIGUSR1", has_handler=True))
+    assert leave(job, 105).state.over
