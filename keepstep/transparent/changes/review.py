@@ -156,14 +156,16 @@ class ChangeReview:
         """Return whether a loader cuts its next batch to the new size, and nothing else depends on that size."""
         saved, state = self._versions.saved, [loader.state.saved]
         sampler = attribute(saved, state, "_index_sampler")
-        aliases = [other for other in self._changes if (other.was, other.now) == (change.was, change.now)]
+        # The loader and its batch sampler each hold the size beside `sampler`.
+        sizes = [other for other in self._changes if "sampler" in saved.table[other.holder.saved].children]
+        holders = {name for size in sizes if size.name == change.name for name in size.names()[:-1]}
         return (
             not self._usage.has_library_loop
             and "islice" in BatchSampler.__iter__.__code__.co_names
             and saved.table[sampler[0]].name == "torch.utils.data.sampler.BatchSampler"
             and attribute(saved, sampler, "drop_last") is False
             and attribute(saved, state, "_num_workers") == 0
-            and self._usage.measured().isdisjoint(name for alias in aliases for name in alias.names())
+            and self._usage.measured().isdisjoint(holders)
         )
 
     def _judge_sequence(self, change: SettingChange) -> None:

@@ -28,6 +28,7 @@ class GlobalLines(IterableDataset):
     def __iter__(self): return iter(pathlib.Path(args.source).read_text().split())
 def load(data, **options): return DataLoader(data, args.size, collate_fn=list, **options)
 def logged(items, label): yield from items
+def count(*args): return len(args)
 def cut(index, width): return data[index * width :][:width]
 """
 SIZE = {"size=2": "size=3"}
