@@ -32,6 +32,7 @@ from keepstep.transparent.tensors.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.process import overhead
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.nan_watch import NanWatch
@@ -206,12 +207,14 @@ class CommitCoordinator:
         session.segment.enter(Phase.UPDATE)
         self._faults.at("after_gate")
         if self._captures:
-            self._script.tensors.before_update(point.optimizer)
+            with overhead.SNAPSHOT:
+                self._script.tensors.before_update(point.optimizer)
         else:
             self._script.tensors.stop()
         self._faults.begin_update()
         self._collectives_before_update = session.groups.collectives
 
+    @overhead.SNAPSHOT
     def after_update(self, optimizer: Optimizer) -> None:
         """Count the step, also if the update raised an exception that the script may handle."""
         session = self._session
@@ -298,6 +301,7 @@ class CommitCoordinator:
         computed_ns = session.groups.waits.take(spent_ns)
         if self._committed_ns:
             session.segment.count_step(spent_ns, computed_ns)
+        overhead.end_step(session.segment, spent_ns, session.generation_number)
         # A process group's timeout only counts the script's own time.
         self._committed_ns = session.segment.phase_since_ns = now_ns
         if self._captures:
@@ -312,12 +316,13 @@ class CommitCoordinator:
         """Return False if there can be no more barriers."""
         session = self._session
         if self._collectives.wait_idle() and self._pass_barrier(point, record := self._timed_capture(point)):
-            self._store.mark_committed()
-            self._check_record()
-            self._check_copies()
-            self._drills.committed(record)
-            self._saver.committed(record)
-            self._collectives.commit()
+            with overhead.SNAPSHOT:
+                self._store.mark_committed()
+                self._check_record()
+                self._check_copies()
+                self._drills.committed(record)
+                self._saver.committed(record)
+                self._collectives.commit()
             session.groups.set_state(place=ScriptPlace.STEP)
             return True
         self._stop_barriers(MISALIGNED)
@@ -332,6 +337,7 @@ class CommitCoordinator:
 
     # ---- the snapshot ---------------------------------------------------------------------------
 
+    @overhead.SNAPSHOT
     def _timed_capture(self, point: CommitPoint) -> CommitRecord | None:
         """Count the capture as a wait. A rank with more objects is no straggler, and a migration would not help it."""
         waits, began_ns = self._session.groups.waits, time.monotonic_ns()
@@ -412,6 +418,7 @@ class CommitCoordinator:
         else:
             checks.failed(REPLICA_CHECK, list_reasons(problems, MAX_LISTED), step)
 
+    @overhead.SNAPSHOT
     def _save(self, record: CommitRecord, step: int, lineage: str) -> bool:
         session = self._session
         try:

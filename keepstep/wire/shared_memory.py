@@ -51,6 +51,8 @@ _WORD_NCCL_SETUP_NS = 39
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
 _WORD_OVERDUE_MS, _WORD_EXPIRED, _WORD_STALLED_MS = 43, 44, 45
 _WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_IS_FATAL = range(46, 50)
+# Totals of the steps whose overhead was measured: their number, their ns, and then the ns of each cause.
+_WORD_MEASURED_STEPS, _WORD_MEASURED_NS, _WORD_OVERHEAD_NS = range(64, 67)
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
@@ -88,6 +90,14 @@ class WaitsFor(enum.IntEnum):
     PEERS = 1
     COLLECTIVE = 2
     KERNEL = 3
+
+
+class OverheadCause(enum.IntEnum):
+    """The kinds of work with which Keepstep delays a step."""
+
+    SNAPSHOT = 0
+    MIRROR = 1
+    DRILL = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +288,14 @@ class WorkerSegment:
         words = self._words
         words[_WORD_GATES_NS] += spent_ns
         words[_WORD_GATES] += 1
+
+    def count_overhead(self, spent_ns: int, by_cause_ns: list[int]) -> None:
+        """Count a step that took `spent_ns`, with Keepstep's time in it for each `OverheadCause`."""
+        words = self._words
+        words[_WORD_MEASURED_NS] += spent_ns
+        for word, cause_ns in enumerate(by_cause_ns, _WORD_OVERHEAD_NS):
+            words[word] += cause_ns
+        words[_WORD_MEASURED_STEPS] += 1
 
     def count_record(self, size_bytes: int) -> None:
         """Set the size of the latest state record."""

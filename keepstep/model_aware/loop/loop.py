@@ -40,7 +40,7 @@ from keepstep.model_aware.step import Step
 from keepstep.model_aware.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import error_classifier
+from keepstep.worker.process import error_classifier, overhead
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.nan_watch import NanWatch
 from keepstep.worker.session.progress import LoopProgress
@@ -309,6 +309,7 @@ class Loop:
             return None
         return {"served": self._batches + len(self._served)}
 
+    @overhead.SNAPSHOT
     def _boundary(self) -> None:
         """Start a new step: offer the state to waiting workers and write the state record."""
         session, machine = self.session, self.session.machine
@@ -457,6 +458,7 @@ class Loop:
             return True
         return False
 
+    @overhead.SNAPSHOT
     def before_barrier(self, final_barriers: int, optimizer: Optimizer | None) -> None:
         """Back up the state record and write the report. Called once all of this rank's collectives have
         succeeded.
@@ -495,6 +497,7 @@ class Loop:
         self.progress.rewind_due = outcome is RecoveryOutcome.REDO
         raise StepInterrupted(f"step {self.session.machine.step_count} will be retried ({outcome.value})")
 
+    @overhead.SNAPSHOT
     def _commit(self) -> None:
         """Count the step as complete, at the end of a block that passed the commit barrier."""
         session = self.session
@@ -516,6 +519,7 @@ class Loop:
             self._faults.note_block_time()
         if self._committed_ns:
             session.segment.count_step(spent_ns, computed_ns)
+        overhead.end_step(session.segment, spent_ns, session.generation_number)
         self._committed_ns = now_ns
         if self.progress.resumption_due and not session.needs_recovery:
             self.progress.resumption_due = False

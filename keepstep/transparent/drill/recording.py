@@ -18,6 +18,7 @@ from torch import Tensor
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.operations.scratch import copy_all
 from keepstep.transparent.drill.room import mebibytes
+from keepstep.worker.process import overhead
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums
 
@@ -104,6 +105,7 @@ class CollectiveRecorder(Tap):
         self.failure = ""
         self._limit_bytes = self._left_bytes = limit_bytes
 
+    @overhead.DRILL
     def issued(self, channel: str, op: str, inputs: Sequence[Tensor]) -> Callable[[Sequence[Tensor]], None]:
         """Record a collective, and return the function that records its outputs."""
         call = DrilledCollective(channel, op, [])
@@ -115,6 +117,7 @@ class CollectiveRecorder(Tap):
                 self._abandon(f"the inputs of {op} cannot be read: {error}")
         return lambda outputs: self._completed(call, outputs)
 
+    @overhead.DRILL
     def _completed(self, call: DrilledCollective, outputs: Sequence[Tensor]) -> None:
         if self.failure:
             return

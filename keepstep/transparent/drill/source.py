@@ -18,6 +18,7 @@ from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.transfer import StateServer, TransferManifest
@@ -167,6 +168,7 @@ class DrillSource:
         except case.NoCaseError as error:
             return case.pack_refusal(session.machine.step_count, str(error))
 
+    @overhead.DRILL
     def _serve_tensors(self, server: StateServer, record: CommitRecord, *, covered: bool) -> bool:
         session, generation = self._session, self._session.generation_number
         self._copied.clear()
@@ -192,6 +194,7 @@ class DrillSource:
             server.withdraw(case.START)
             session.segment.enter(phase)
 
+    @overhead.DRILL
     def _continue_recording(self, server: StateServer, recording: _Recording) -> None:
         record, step = self._record, recording.first.state.step
         if record is None:

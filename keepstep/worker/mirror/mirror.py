@@ -23,6 +23,7 @@ from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.uplink import Assignment, Uplink
+from keepstep.worker.process import overhead
 
 ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
@@ -212,6 +213,7 @@ class ShardMirror:
 
     # ---- between steps --------------------------------------------------------------------------
 
+    @overhead.MIRROR
     def _begin_step(self, *, followed: bool) -> None:
         shard = self._shard()
         contents, observer = shard.contents(), self._observer
@@ -311,6 +313,7 @@ class ShardMirror:
 
     # ---- the update -----------------------------------------------------------------------------
 
+    @overhead.MIRROR
     def _log_update(
         self,
         lineage: Lineage,
@@ -373,6 +376,7 @@ class ShardMirror:
         flushed = self._uplink.end_step(self._estimate.memory_bytes + self._attached.memory_bytes)
         self._report(flushed=flushed)
 
+    @overhead.MIRROR
     def _before_optimizer(self, optimizer: Optimizer) -> None:
         prediction = self._observer.prediction
         if prediction is None or (owner := prediction.shard.owner_of(optimizer)) is None:

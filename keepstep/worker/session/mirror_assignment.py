@@ -10,6 +10,7 @@ from keepstep.core.events import MirrorChanged
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.mirror import Coverage, ShardMirror
 from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session
 
 DECISION_WAIT_S = 1.0
@@ -59,6 +60,7 @@ class MirrorAssignment:
                     self.mirror.assign(node, rank, generation.number)
             session.lock.notify_all()
 
+    @overhead.UNCOUNTED
     def await_decision(self) -> None:
         """Wait briefly for the controller to choose the mirrors, so that no protected step goes uncovered.
 

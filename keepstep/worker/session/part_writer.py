@@ -11,6 +11,7 @@ from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.inputs.host_memory import has_room_for_copies, read_host_memory
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session
 
 POLL_S = 0.1
@@ -35,6 +36,7 @@ class PartWriter:
         self._copies = False  # whether the running write reads a copy of the tensors
         self._warned_of_memory = False
 
+    @overhead.UNCOUNTED
     def save(self, stage: Stage) -> None:
         """Start the save that is due, and block if the job stops after it. A failure is reported, not raised."""
         session, control, rank = self._session, self._control, self._session.rank
