@@ -134,18 +134,32 @@ class Heap:
 
     # ---- capture --------------------------------------------------------------------------------
 
-    def capture(self, stack: Sequence[FrameType], extra: object) -> Snapshot:
+    def capture(
+        self, stack: Sequence[FrameType], extra: object, wait_for_device: Callable[[], bool] | None = None
+    ) -> Snapshot:
         """Capture `stack`, `extra` and all that they or the user's modules lead to. Never raises.
 
         Args:
             stack: The frame of `__main__` first. Keepstep's own frames are skipped.
+            wait_for_device: Waits until no GPU writes to host memory. It is called once, unless the capture fails
+                earlier: after most of the walk, and before any storage is described or any array or pool is read.
+                It must not raise. It returns whether the script's objects may have changed meanwhile, and they
+                are then walked again.
         """
+        is_outdated = False
+
+        def between_phases() -> None:
+            nonlocal is_outdated
+            is_outdated = wait_for_device is not None and wait_for_device()
+            self._check_pools()
+
         try:
             with collector_paused():
                 walker, frames = self._walker, self._stack.script_frames(stack)
                 walker.number += 1
-                self._found_late.append(self._paths(walker.capture.bulk.check_some()))
-                self._walk(frames, extra, with_storages=True)
+                self._walk(frames, extra, with_storages=True, between_phases=between_phases)
+                if is_outdated:
+                    self._walk(frames, extra, with_storages=True)
                 problems = [] if self._isolated else self._stack.problems(frames)
                 problems += self._threads.problems(lambda key: walker.node(key).born <= self._established)
                 where = paths(self._root, walker.node, walker.problems)
@@ -206,6 +220,13 @@ class Heap:
             missed = self._paths(self._walker.capture.bulk.check_all())
         return [*chain.from_iterable(self._found_late), *missed]
 
+    def _check_pools(self) -> None:
+        found: dict[int, str] = {}
+        if keys := self._walker.capture.bulk.check_some():
+            image = self.image()  # that of the last capture, because the walker's table is half updated
+            found = paths(image.header.root, image.table.__getitem__, keys)
+        self._found_late.append(list(found.values()))
+
     def _native_counts(self) -> Counter[str]:
         """Count the objects by type, so that one that each step makes anew is not new each time."""
         counts = Counter(self._walker.native.values())
@@ -237,6 +258,7 @@ class Heap:
         *,
         with_storages: bool,
         births: dict[int, int] | None = None,
+        between_phases: Callable[[], None] | None = None,
     ) -> object:
         """Update the pages. All captured objects stay alive for as long as the result does."""
         walker = self._walker
@@ -247,7 +269,9 @@ class Heap:
         try:
             for _ in range(_MAX_WALKS):
                 root = Scope("", self._roots(frames, extra))
-                self._root, alive = id(root), walker.walk(root, births)
+                alive = walker.walk(root, births, between_phases)
+                self._root = id(root)
+                between_phases = None
                 if not (walker.problems and self._work_around_problems()):
                     break
         finally:

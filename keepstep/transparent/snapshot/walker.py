@@ -3,6 +3,9 @@
 Between two walks the table holds no reference to an object that could change, own a tensor or have a finalizer,
 so the script's objects die when they would without Keepstep. It holds addresses instead, and an address is only
 followed after its parent has been seen to still refer to it.
+
+A walk has two phases. The early one reads only Python objects and the metadata of tensors, so it may run while a GPU
+still copies to host memory. It postpones each object whose description may hold such memory to the late one.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ import functools
 import sys
 import weakref
 from array import array
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -32,10 +36,19 @@ from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore
-from keepstep.transparent.snapshot.watch import Batch, StampedBatch, WatchedBatch, referents
+from keepstep.transparent.snapshot.traversal import (
+    MAX_BATCH_OBJECTS,
+    MIN_BATCH_OBJECTS,
+    Batch,
+    HeapTraversal,
+    Visited,
+)
+from keepstep.transparent.snapshot.watch import LifetimeWatch, ReferentWatch, StampWatch, referents
 
-_MIN_BATCH, _MAX_BATCH = 4, 128
-_MAX_FRAGMENTS = 16
+# Like a watched object, one of these kinds is described without reading the elements of a tensor or an array.
+_EARLY_KINDS = frozenset(
+    KINDS[name] for name in ("accumulator", "generator", "local", "scope", "tensor", "weak")
+)
 _MAX_PATIENCE = 256  # captures
 _REPORT_BUG = "Report this to Keepstep's maintainers."
 
@@ -112,7 +125,9 @@ class HeapWalker:
         self.known: Collection[int] = ()
         self.added: set[int] = set()
         self._referent_check = ReferentCheck()
-        self._batches: dict[int, list[Batch]] = {}  # by distance from the root
+        self._traversal = HeapTraversal()
+        self._is_early = False
+        self._postponed: list[int] = []
 
     def keys(self) -> Any:
         return self._entries.keys()
@@ -128,87 +143,111 @@ class HeapWalker:
     def tensors_born_after(self, number: int) -> list[int]:
         return [key for key, entry in self._entries.items() if entry.kind == "tensor" and entry.born > number]
 
-    def walk(self, root: object, births: dict[int, int] | None = None) -> object:
+    def walk(
+        self,
+        root: object,
+        births: dict[int, int] | None = None,
+        between_phases: Callable[[], None] | None = None,
+    ) -> object:
         """Bring the table up to date. All its objects stay alive for as long as the result does.
 
         Args:
             births: `HeapNode.born` for the objects that a restore has built.
+            between_phases: Called once, before any element of a tensor or an array is read.
         """
+
+        def begin_late_phase() -> list[int]:
+            if between_phases is not None:
+                between_phases()
+            self._is_early = False
+            return self._postponed
+
         self.capture.held = alive = [root]
+        self._is_early = True
+        self._postponed = []
         try:
             self._rename(dict(self.capture.storages.named()))
-            self._walk(id(root), births or {})
+            visit = functools.partial(self._visit, births or {})
+            self._remove(self._traversal.walk(id(root), visit, begin_late_phase))
         except BaseException:
-            self._batches.clear()
+            self._traversal = HeapTraversal(self._entries)
             raise
         finally:
             self.capture.held = []
             self.capture.viewers.clear()
         return alive
 
-    def _walk(self, root: int, births: dict[int, int]) -> None:
-        seen: set[int] = set()
-        wave, found, depth = {root}, [root], 0
-        batches, self._batches = self._batches, {}
-        while wave:
-            seen |= wave
-            reached: set[int] = set()
-            kept = self._batches[depth] = []
-            for batch in _without_fragments(batches.get(depth, [])):
-                if batch.members <= wave and (checked := batch.check(self.capture)) is not None:
-                    self.capture.held.append(checked)
-                    wave -= batch.members
-                    reached |= batch.links
-                    kept.append(batch)
-            # The first walk has the same order in every process, so that all of them form the same pools.
-            keys = array("Q", wave if batches else filter(wave.__contains__, dict.fromkeys(found)))
-            found = self._visit(keys, kept, births)
-            reached.update(found)
-            wave, depth = reached - seen, depth + 1
-        self._remove(self._entries.keys() - seen)
-
-    def _visit(self, keys: array[int], batches: list[Batch], births: dict[int, int]) -> list[int]:
-        """Check objects one by one, and batch those that have been quiet. Returns what they refer to."""
-        found: list[int] = []
-        quiet: list[tuple[int, Any, _Entry, list[Any]]] = []
-        stamped: dict[tuple[ObjectKind, int], list[int]] = {}
-        entries, alive, number = self._entries, self.capture.held, self.number
-        for key, obj in zip(keys, cpython.objects_at(keys), strict=True):
+    def _visit(self, births: dict[int, int], keys: list[int]) -> Visited:
+        """Check objects one by one, describe those that have changed, and batch those that have been quiet."""
+        entries = self._entries
+        # The order of the first walk decides which pools are formed, and checkpoints store their digests.
+        # So all of it is one phase.
+        if self._is_early and not entries:
+            self._postponed += keys
+            return Visited([], [])
+        links: list[int] = []
+        quiet: dict[int, Any] = {}
+        for key, obj in zip(keys, cpython.objects_at(array("Q", keys)), strict=True):
             entry = entries.get(key)
             if entry is None:
                 self.added.add(key)
-                entry = self._describe(key, obj, None, births)
-            elif entry.pinned:
-                quiet.append((key, obj, entry, []))
-            elif (
-                entry.signature is not None
-                and cpython.item_addresses(now := referents(obj)) == entry.signature
-            ):
-                alive.append(now)
-                if number >= entry.batchable_at:
-                    quiet.append((key, obj, entry, now))
-            elif entry.stamp is not None and entry.type_address == id(type(obj)):
-                kind, stamps = entry.stamp
-                if kind.stamps([obj], self.capture) != stamps:
-                    entry = self._describe(key, obj, entry, births)
-                elif number >= entry.batchable_at:
-                    stamped.setdefault((kind, entry.type_address), []).append(key)
-            elif entry.token is None or entry.token() is not obj:
+            elif self._is_early and entry.stamp is not None and entry.stamp[0] not in _EARLY_KINDS:
+                self._postponed.append(key)
+                continue
+            if entry is None or not self._is_unchanged(obj, entry):
                 entry = self._describe(key, obj, entry, births)
-            found += entry.links
-        batches += filter(None, map(_batch, _portions(quiet)))
-        for (kind, type_address), members in stamped.items():
-            batches += [self._stamped_batch(kind, type_address, portion) for portion in _portions(members)]
-        return found
+            elif self.number >= entry.batchable_at:
+                quiet[key] = obj
+            if entry is None:
+                self._postponed.append(key)
+            else:
+                links += entry.links
+        return Visited(links, list(self._batches_of(quiet)) if len(quiet) >= MIN_BATCH_OBJECTS else [])
 
-    def _stamped_batch(self, kind: ObjectKind, type_address: int, keys: list[int]) -> StampedBatch:
-        entries = {key: self._entries[key] for key in keys}
-        stamps = {key: entry.stamp[1][0] for key, entry in entries.items() if entry.stamp is not None}
-        return StampedBatch(
-            kind, type_address, stamps, {link for entry in entries.values() for link in entry.links}
-        )
+    def _is_unchanged(self, obj: object, entry: _Entry) -> bool:
+        if entry.pinned:
+            return True
+        if entry.signature is not None:
+            self.capture.held.append(found := referents(obj))
+            return cpython.item_addresses(found) == entry.signature
+        if entry.stamp is not None:
+            kind, stamps = entry.stamp
+            return entry.type_address == id(type(obj)) and kind.stamps([obj], self.capture) == stamps
+        return entry.token is not None and entry.token() is obj
 
-    def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry:
+    def _batches_of(self, quiet: dict[int, Any]) -> Iterator[Batch]:
+        """Yield batches whose checks are those of `_is_unchanged`, for objects that have just passed it."""
+        entries = self._entries
+        watched: dict[int, Any] = {}
+        stamped: dict[tuple[ObjectKind, int], dict[int, Any]] = {}
+        tokens: dict[int, Any] = {}
+        for key, obj in quiet.items():
+            entry = entries[key]
+            if entry.pinned or entry.signature is not None:
+                watched[key] = obj
+            elif entry.stamp is not None:
+                kind, (stamp,) = entry.stamp
+                stamped.setdefault((kind, entry.type_address), {})[key] = stamp
+            else:
+                tokens[key] = entry.token
+        for portion in _portions(watched):
+            watch = ReferentWatch(
+                [obj for key, obj in portion.items() if not entries[key].pinned], self.capture
+            )
+            # Another thread may have changed a member since it was checked.
+            if all(self._is_unchanged(obj, entries[key]) for key, obj in portion.items()):
+                yield self._batch(portion, watch.holds)
+        for (kind, type_address), stamps in stamped.items():
+            for portion in _portions(stamps):
+                yield self._batch(portion, StampWatch(kind, type_address, portion, self.capture).holds)
+        for portion in _portions(tokens):
+            yield self._batch(portion, LifetimeWatch(portion).holds)
+
+    def _batch(self, keys: Collection[int], check: Callable[[], bool]) -> Batch:
+        return Batch(keys, chain.from_iterable(self._entries[key].links for key in keys), check)
+
+    def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry | None:
+        """Update the object's node and entry. Returns None if that must wait for the late phase."""
         watched: list[Any] | None = None
         stamp = None
         try:
@@ -222,6 +261,10 @@ class HeapWalker:
                 # Before the description, so that a change by another thread is noticed by the next walk.
                 if kind.watches(obj, self.capture) and rule_for(type(obj)) is None:
                     watched = referents(obj)
+                is_plain = watched is not None or kind in _EARLY_KINDS
+                # A pool is checked between the phases, even if its container has since become small.
+                if self._is_early and (not is_plain or key in self.capture.bulk.tracked):
+                    return None
                 if entry is not None and (value := kind.stamps([obj], self.capture)) is not None:
                     stamp = kind, value
                 description = self._completed(obj, kind.describe(obj, self.capture))
@@ -294,7 +337,8 @@ class HeapWalker:
     def _set_validity(
         self, entry: _Entry, obj: Any, description: Description, stored: list[Any], watched: list[Any] | None
     ) -> None:
-        validity, changed = description.validity, entry.signature is not None
+        validity = description.validity
+        changed = entry.signature is not None or entry.token is not None
         entry.signature = entry.token = entry.pins = None
         if entry.stamp is not None:
             entry.pins = description.children if entry.stamp[0].makes_children else stored
@@ -307,6 +351,7 @@ class HeapWalker:
             entry.pins = description.children
             if type(obj).__weakrefoffset__:
                 entry.token = _reference_to(obj)
+                entry.delay_batching(self.number, has_changed=changed)
                 if validity is Validity.ATTRIBUTES:
                     entry.token = functools.partial(_if_unextended, entry.token, len(namespace_of(obj)))
         elif watched is not None and set(map(id, watched)).issuperset(entry.links):
@@ -323,8 +368,7 @@ class HeapWalker:
         for key in keys & self._entries.keys():
             entry = self._entries[key]
             entry.signature, entry.stamp, entry.token, entry.pinned = None, None, None, False
-        for batches in self._batches.values():
-            batches[:] = [batch for batch in batches if batch.members.isdisjoint(keys)]
+        self._traversal.invalidate(keys)
 
     def _remove(self, keys: set[int]) -> None:
         self.nodes.remove(keys)
@@ -365,24 +409,7 @@ def _if_unextended(reference: Callable[[], object], attribute_count: int) -> obj
     return obj if len(namespace_of(obj)) == attribute_count else None
 
 
-def _portions(members: list[Any]) -> list[list[Any]]:
-    starts = range(0, len(members), _MAX_BATCH) if len(members) >= _MIN_BATCH else ()
-    return [members[start : start + _MAX_BATCH] for start in starts]
-
-
-def _without_fragments(batches: list[Batch]) -> list[Batch]:
-    """Drop the small batches that a growing container leaves behind, so that their members form a large one."""
-    large = [batch for batch in batches if len(batch.members) >= _MAX_BATCH // 2]
-    return large if len(batches) - len(large) > _MAX_FRAGMENTS else batches
-
-
-def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> WatchedBatch | None:
-    watched = [obj for _, obj, entry, _ in members if not entry.pinned]
-    batch = WatchedBatch(
-        [key for key, *_ in members], watched, {link for *_, entry, _ in members for link in entry.links}
-    )
-    # Another thread may have changed a member since it was checked.
-    unchanged = all(
-        entry.pinned or cpython.same_items(referents(obj), before) for _, obj, entry, before in members
-    )
-    return batch if unchanged else None
+def _portions(members: dict[int, Any]) -> list[dict[int, Any]]:
+    items = list(members.items())
+    starts = range(0, len(items), MAX_BATCH_OBJECTS) if len(items) >= MIN_BATCH_OBJECTS else ()
+    return [dict(items[start : start + MAX_BATCH_OBJECTS]) for start in starts]

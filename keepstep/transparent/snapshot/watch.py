@@ -7,14 +7,17 @@ in its turn, and the plain values that nodes hold inline are kept alive, so thei
 from __future__ import annotations
 
 import gc
+import operator
 from array import array
-from itertools import chain
+from collections.abc import Callable
+from itertools import chain, filterfalse, repeat
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind
+from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind, StampGuard
 
 _SEPARATOR = (object(),)  # or an item could move unnoticed from the end of one list to the start of the next
+_COMPARISONS_BEFORE_GUARD = 2
 
 
 def referents(obj: Any) -> list[Any]:
@@ -28,54 +31,85 @@ def referents(obj: Any) -> list[Any]:
     return found
 
 
-class WatchedBatch:
-    """Objects that have not changed for some time, and are checked together.
+class ReferentWatch:
+    """Compares the `referents` of many objects with what they were."""
 
-    Attributes:
-        members: The addresses of the objects.
-        links: The addresses of the objects that they refer to.
-    """
-
-    def __init__(self, members: list[int], watched: list[Any], links: set[int]) -> None:
-        self.members, self.links = frozenset(members), frozenset(links)
-        self._objects = array("Q", chain.from_iterable((id(obj), id(_SEPARATOR)) for obj in watched))
-        dicts = [obj for obj in watched if issubclass(type(obj), dict)]
-        self._dicts = array("Q", [id(one) for one in dicts if cpython.DICTS_HIDE_VALUES or dict.__len__(one)])
+    def __init__(self, objects: list[Any], capture: CaptureContext) -> None:
+        self._capture = capture
+        # Most objects of a model are empty dicts of hooks. They need no separators, since they have nothing to lose.
+        empty = list(filterfalse(gc.get_referents, objects))
+        empty_addresses = set(map(id, empty))
+        filled = [obj for obj in objects if id(obj) not in empty_addresses]
+        separated = chain.from_iterable(zip(filled, repeat(_SEPARATOR)))
+        self._objects = array("Q", map(id, chain(separated, empty)))
+        self._first_empty = 2 * len(filled)
+        candidates = objects if cpython.DICTS_HIDE_VALUES else filled
+        self._dicts = array("Q", [id(obj) for obj in candidates if issubclass(type(obj), dict)])
         self._signature = cpython.item_addresses(self._referents())
 
     def _referents(self) -> list[Any]:
-        objects, dicts = cpython.objects_at(self._objects), cpython.objects_at(self._dicts)
+        objects = cpython.objects_at(self._objects)
         found = gc.get_referents(*objects)
-        found += map(type, objects[::2])
-        found += chain.from_iterable(map(dict.keys, dicts))
-        if cpython.DICTS_HIDE_VALUES:
-            found += chain.from_iterable(map(dict.values, dicts))
+        del objects[1 : self._first_empty : 2]
+        found += map(type, objects)
+        if self._dicts:
+            dicts = cpython.objects_at(self._dicts)
+            found += chain.from_iterable(map(dict.__iter__, dicts))
+            if cpython.DICTS_HIDE_VALUES:
+                found += chain.from_iterable(map(dict.values, dicts))
         return found
 
-    def check(self, capture: CaptureContext) -> list[Any] | None:
-        """Return what the members refer to, or None if that has changed. All members must be alive."""
+    def holds(self) -> bool:
+        """Return whether the objects, which must be alive, are unchanged."""
         try:
             found = self._referents()
         except TypeError:  # another object has the address of a dict
-            return None
-        return found if cpython.item_addresses(found) == self._signature else None
+            return False
+        self._capture.held.append(found)
+        return cpython.item_addresses(found) == self._signature
 
 
-class StampedBatch:
-    """Objects of one type, such as parameters, whose stamps have stayed the same. It is used like a `WatchedBatch`."""
+class StampWatch:
+    """Compares the stamps of objects of one type, such as parameters, with what they were."""
 
     def __init__(
-        self, kind: ObjectKind, type_address: int, stamps: dict[int, object], links: set[int]
+        self, kind: ObjectKind, type_address: int, stamps: dict[int, object], capture: CaptureContext
     ) -> None:
-        self.members, self.links = frozenset(stamps), frozenset(links)
-        self._kind, self._type_address = kind, type_address
-        self._objects, self._stamps = array("Q", stamps), list(stamps.values())
+        self._kind = kind
+        self._type_address = type_address
+        self._objects = array("Q", stamps)
+        self._stamps = list(stamps.values())
+        self._capture = capture
+        self._guard: StampGuard | None = None
+        self._comparisons = 0
+        self._next_guard_at = _COMPARISONS_BEFORE_GUARD
 
-    def check(self, capture: CaptureContext) -> list[Any] | None:
-        """Return the members, or None if any has changed. All must be alive."""
+    def holds(self) -> bool:
+        """Return whether the objects, which must be alive, are unchanged."""
         objects = cpython.objects_at(self._objects)
-        is_same_type = set(map(id, map(type, objects))) == {self._type_address}
-        return objects if is_same_type and self._kind.stamps(objects, capture) == self._stamps else None
+        if set(map(id, map(type, objects))) != {self._type_address}:
+            return False
+        if self._guard is not None and self._guard(objects, self._capture):
+            return True
+        self._guard = None
+        self._comparisons += 1
+        # A guard costs several comparisons to build, so each one that fails without a change delays the next.
+        if self._comparisons == self._next_guard_at:
+            self._next_guard_at *= 2
+            self._guard = self._kind.guard(objects, self._capture)
+        return self._kind.stamps(objects, self._capture) == self._stamps
 
 
-Batch = WatchedBatch | StampedBatch
+class LifetimeWatch:
+    """Tells whether the same objects still live at their addresses.
+
+    Args:
+        tokens: By address, a function that returns the object while its description holds.
+    """
+
+    def __init__(self, tokens: dict[int, Callable[[], object]]) -> None:
+        self._tokens = list(tokens.values())
+        self._signature = array("Q", tokens).tobytes()
+
+    def holds(self) -> bool:
+        return cpython.item_addresses(list(map(operator.call, self._tokens))) == self._signature

@@ -125,6 +125,10 @@ class CaptureContext:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))
 
 
+#: A result of `ObjectKind.guard`. It gets the objects that are now at the same addresses, which have the same type.
+StampGuard = Callable[[list[Any], CaptureContext], bool]
+
+
 class RestoreContext(Protocol):
     """What kinds may use while they build objects."""
 
@@ -166,6 +170,14 @@ class ObjectKind:
         """Return a value for each object that is cheaper than its description and changes whenever that does.
 
         The objects have the same type. The result is None if any of them has no stamp.
+        """
+        return None
+
+    def guard(self, objects: list[Any], capture: CaptureContext) -> StampGuard | None:
+        """Return a faster test of whether the stamps of `objects` are still those of now, if there is one.
+
+        The test keeps none of the objects alive. If it returns True, it has had the effects of `stamps` on the
+        capture. If it returns False, the stamps decide.
         """
         return None
 

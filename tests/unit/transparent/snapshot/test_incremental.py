@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor, Replicate, Shard, init_device_mesh
 
 from keepstep.transparent.snapshot import Heap, compare
+from keepstep.transparent.snapshot.kinds.classify import reduce_record
 from keepstep.transparent.snapshot.walker import HeapWalker
 from tests.unit.transparent.snapshot.driver import InlineStorages
 
@@ -33,7 +34,7 @@ def assert_noticed(items, change):
 def visited(monkeypatch):
     """The addresses of the objects that were checked one by one."""
     found, original = [], HeapWalker._visit
-    monkeypatch.setattr(HeapWalker, "_visit", lambda *args: found.extend(args[1]) or original(*args))
+    monkeypatch.setattr(HeapWalker, "_visit", lambda *args: found.extend(args[2]) or original(*args))
     return found
 
 
@@ -118,7 +119,7 @@ def test_growing_list_forms_few_batches():
     for step in range(300):
         history.append({"step": step})
         heap.capture([], history)
-    assert sum(map(len, heap._walker._batches.values())) < 25
+    assert len(heap._walker._traversal.batches()) < 25
 
 
 @pytest.mark.parametrize("item", [lambda: torch.rand(()), lambda: {"loss": torch.rand(())}])
@@ -131,3 +132,57 @@ def test_growing_history_of_tensors_is_named_once(item):
         reports += filter(None, [heap.growing_history()])
     ((path, count),) = reports
     assert path.endswith("['losses']") and 1024 <= count <= 1800
+
+
+def test_change_leaves_distant_objects_in_their_batches(visited):
+    layers = [{"hooks": {}, "sizes": [number]} for number in range(600)]
+    heap = settled(layers)
+    layers[5]["calls"] = 1
+    visited.clear()
+    heap.capture([], layers)
+    assert id(layers[5]) in visited
+    assert {id(layers[400]), id(layers[5]["hooks"])}.isdisjoint(visited)
+    visited.clear()
+    heap.capture([], layers)
+    assert set(visited).intersection(map(id, layers)) == {id(layers[5])}
+
+
+@pytest.mark.parametrize("earlier_captures", [0, 1, 12])
+def test_host_memory_is_read_after_the_wait_for_the_device(earlier_captures):
+    tensors = [torch.zeros(2) for _ in range(8)]
+    items = [tensors, np.zeros(2), bytearray(2), [{"row": np.zeros(1)} for _ in range(1024)]]
+    heap = Heap(InlineStorages(), isolated=True)
+    heap._walker.capture.bulk.reducer = reduce_record  # so that the rows form a pool
+    for _ in range(earlier_captures):
+        heap.capture([], items)
+
+    def finish_copies():
+        for target in (tensors[5].data, items[1], items[2], items[3][7]["row"]):
+            target[0] += 1
+        return False
+
+    assert not heap.capture([], items, finish_copies).problems
+    overlapped = heap.image()
+    heap.capture([], items)
+    assert items[2][0] == 1
+    assert not compare(overlapped, heap.image())
+
+
+def test_python_objects_are_walked_before_the_wait_for_the_device(visited):
+    heap = settled(items := [])
+    items.append({"loss": torch.zeros(2)})
+    visited.clear()
+    before_wait = []
+    heap.capture([], items, lambda: before_wait.extend(visited))
+    assert id(items[0]["loss"]) in before_wait
+
+
+def test_objects_that_change_during_the_wait_are_walked_again():
+    heap = settled(items := [[torch.zeros(2)] for _ in range(8)])
+
+    def run_callback():
+        items[5][0] = torch.ones(3)
+        return True
+
+    heap.capture([], items, run_callback)
+    assert not compare(settled(items).image(), heap.image())
