@@ -49,6 +49,7 @@ from keepstep.transparent.tensors.pages import StorageRow
 
 _SAVED = "saved "  # marks the sites that are not yet translated
 _MAX_LISTED = 5
+_MAX_LISTED_CHARS = 1000  # a long rejection is cut off, and the advice comes last
 _OWN_FILE_ADVICE = ", or use another --checkpoint-dir to let the script continue from its own files"
 _WORKER_POOL = "keepstep.transparent.loaders.pool.WorkerPool"
 
@@ -219,7 +220,7 @@ class RecordAdaptation:
         if refused := list(dict.fromkeys(report.refused)):
             advice = _OWN_FILE_ADVICE if causes.own_files else ""
             raise RestoreError(
-                f"these changes cannot be merged: {list_reasons(refused, _MAX_LISTED)}. Undo them to resume{advice}"
+                f"these changes cannot be merged: {_list_refusals(refused)}. Undo them to resume{advice}"
             )
         self._states[state.step] = dataclasses.replace(
             state, site=own.site, heap=encode(image), tensors=tensors
@@ -312,6 +313,14 @@ class RecordAdaptation:
         if old is None or op is None:
             return None
         return old.co_firstlineno, op.offset, (op.positions and op.positions.lineno) or 0
+
+
+def _list_refusals(refused: list[str]) -> str:
+    """List as many refusals as leave room for the advice."""
+    count = _MAX_LISTED
+    while count > 1 and len(list_reasons(refused, count)) > _MAX_LISTED_CHARS:
+        count -= 1
+    return list_reasons(refused, count)
 
 
 def _tensor_rate_refusals(optimizer: Optimizer, merge: HeapMerge) -> list[str]:
