@@ -144,8 +144,8 @@ class Cluster:
         assert newest is not None
         # A death after the last step is not recovered, because the script may have been doing its own work.
         state = self.controller.state
-        last = [*newest.ranks, *state.cut_short.values()]
-        excused = state.finishing and any(
+        last = [*newest.ranks, *state.finish.cut_short.values()]
+        excused = state.lifecycle.finishing and any(
             (self.workers[number].status or 0) < 0 or self.workers[number].node in self.reachability.cut
             for number in last
         )

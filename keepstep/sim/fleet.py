@@ -136,7 +136,7 @@ class FleetSimulation:
         month = self.month
         for _ in range(-(-(month.ranks + month.spares) // month.slots)):
             self._join(month.slots)
-        while not self._machine.state.setup_over:
+        while not self._machine.state.progress.setup_over:
             self._next("the job does not start")
         start_s = self._event_queue.now_s
         self._event_queue.after(self._until_failure_s(), self._fail)

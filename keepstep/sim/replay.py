@@ -184,7 +184,7 @@ class _Job(FleetSimulation):
         while slots > 0:
             self._join(min(slots, self.month.slots))
             slots -= self.month.slots
-        while not self._machine.state.setup_over:
+        while not self._machine.state.progress.setup_over:
             self._next("the job does not start")
         self._offset_s = self._event_queue.now_s
         for due_s, repaired in self.repairs:

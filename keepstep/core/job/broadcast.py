@@ -13,10 +13,6 @@ from dataclasses import replace
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 from keepstep.core.job.protection import placement
 from keepstep.core.job.protection.mirrors import decision_pending, update_mirrors
-from keepstep.core.replicas.comparison import ComparisonState
-from keepstep.core.replicas.fingerprints import FingerprintHistory
-from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.state.attempts import FailedGenerations
 from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
@@ -29,30 +25,22 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     """Persist a new generation, then announce it."""
     before = state.newest
     state.moves.pending = state.moves.pending and generation.planned
-    state.generations.append(generation)
-    body = {**generation_to_body(generation), "reason": reason, "published": state.published}
+    body = {**generation_to_body(generation), "reason": reason, "published": state.progress.published}
     if generation.fresh and state.checkpoints.loaded_size:
         body["saved_world_size"] = state.checkpoints.loaded_size
     state.persist("generation", body)
-    state.published_before = None
-    state.node_groups.generation_started(fresh=generation.fresh)
+    state.add_generation(generation)
     unassigned = (None,) * len(generation.ranks)
     old = unassigned if generation.fresh or before is None else before.ranks
     replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}
     state.all_members.update(replacements.values())
     for number in replacements.values():
         state.members.workers[number].stage = WorkerStage.RUNNING
-    if generation.fresh:
-        state.restarting, state.published, state.setup_over = False, generation.start_step, False
-        state.replicas = ReplicaTable(state.config.world_size)
-        state.forget_shards()
-        state.divergence = ""
-        state.failed_generations = FailedGenerations()
-        state.comparisons, state.fingerprints = ComparisonState(), FingerprintHistory()
-        state.verification = state.verification.after_restart()
-    state.resumed, state.failure_report, state.waiting = set(), None, None
-    state.gather_until_s = state.idle_until_s = state.resize.short_since_s = None
-    state.unrestorable = ""
+    state.progress.generation_started()
+    state.recovery.generation_started()
+    state.stop_waiting()
+    state.members.launch.idle_until_s = None
+    state.resize.short_since_s = None
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
@@ -75,7 +63,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
     """Build the announcement of the newest generation and the current nodes."""
     assert state.newest is not None
     keepers, second_keepers = placement.backup_nodes(state)
-    measured = state.replicas.workload  # after the first two steps, which may include compilation
+    measured = state.protection.replicas.workload  # after the first two steps, which may include compilation
     return Announce(
         generation=state.newest,
         reason=reason,
@@ -146,11 +134,11 @@ def broadcast_due_s(state: JobState) -> float | None:
 
 
 def _tends_mirrors(state: JobState) -> bool:
-    return _has_generation_to_send(state) and not (state.stopping or state.ending or state.over)
+    return _has_generation_to_send(state) and not state.phase.is_exiting
 
 
 def _has_generation_to_send(state: JobState) -> bool:
-    return state.newest is not None and not state.restarting and not state.finishing
+    return state.newest is not None and not state.lifecycle.restarting and not state.lifecycle.finishing
 
 
 def _same_contents(one: Announce, other: Announce) -> bool:

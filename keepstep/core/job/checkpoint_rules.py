@@ -13,6 +13,7 @@ from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.startup import discard_ranks
 from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.exit_codes import EXIT_USAGE
 
 
@@ -70,7 +71,7 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
         newest is None
         or not state.is_member(event.worker)
         or event.name != newest.checkpoint
-        or state.stopping
+        or state.lifecycle.stopping
     ):
         return
     if state.checkpoints.early_exit is not None:
@@ -89,7 +90,7 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
 
 def advance_checkpoints(state: JobState, now_s: float) -> None:
     """Queue the checkpoint actions that are due."""
-    if state.config.checkpoints is None or state.over is not None:
+    if state.config.checkpoints is None or state.phase is JobPhase.OVER:
         return
     directory.directory_node(state)
     saving.advance_saves(state, now_s)
@@ -149,8 +150,9 @@ def restore_checkpoint_note(state: JobState, note: Mapping[str, Any]) -> None:
         case "chosen":
             checkpoints.choice = ResumeChoice(name=name, own_path=note["own_path"], step=int(note["step"]))
             checkpoints.loading = set()
-            state.restarting = True
+            state.lifecycle.restart()
         case "rejected":
             checkpoints.rejected[name] = str(note["reason"])
             if state.newest is not None and state.newest.checkpoint == name and checkpoints.loading:
-                state.restarting, checkpoints.loading = True, set()
+                state.lifecycle.restart()
+                checkpoints.loading = set()

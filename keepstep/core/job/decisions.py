@@ -53,6 +53,7 @@ from keepstep.core.state.generations import changed_ranks, replacement_generatio
 from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import GROUP_SETUP_FAILED
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
 
@@ -61,11 +62,11 @@ MAX_LISTED_NODES = 3
 
 def advance(state: JobState, now_s: float) -> None:
     """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
-    if state.over is not None:
+    if state.lifecycle.over is not None:
         return
     advance_retries(state, now_s)
     advance_checkpoints(state, now_s)
-    if state.over is None:
+    if state.phase is not JobPhase.OVER:
         _advance(state, now_s)
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
         advance_resize(state, now_s)
@@ -75,29 +76,30 @@ def advance(state: JobState, now_s: float) -> None:
 
 
 def _advance(state: JobState, now_s: float) -> None:
-    if state.stopping is not None or state.ending is not None:
+    phase = state.phase
+    if phase.is_exiting:
         advance_shutdown(state, now_s)
-        if state.over is None and state.stopping is None and state.ending is None:  # it restarts instead
+        if not state.phase.is_exiting:  # it restarts instead
             advance_startup(state, now_s)
-    elif state.finishing or all_exited_cleanly(state):
+    elif phase is JobPhase.FINISHING or all_exited_cleanly(state):
         advance_finish(state, now_s)
-        if state.over is None and state.restarting and not state.finishing:  # see `early_exit`
+        if state.phase is JobPhase.STARTING:  # see `early_exit`
             advance_startup(state, now_s)
     elif state.checkpoints.last is not None:
         pass  # nothing is recovered or started during the job's last save
-    elif state.config.observe and not state.restarting:
-        if state.failure_report is not None or state.gone():
+    elif state.config.observe and phase is JobPhase.RUNNING:
+        if state.recovery.failure_report is not None or state.gone():
             observe(state, now_s, held=may_explain_report(state, now_s))
         else:
             advance_checks(state, now_s)
             _refill(state, now_s)
-    elif state.restarting:
+    elif phase is JobPhase.STARTING:
         advance_startup(state, now_s)
     elif gone := state.gone():
-        if state.gather_until_s is None or now_s >= state.gather_until_s:
+        if state.recovery.gather_until_s is None or now_s >= state.recovery.gather_until_s:
             _replace(state, gone, now_s)
-    elif state.failure_report is not None:
-        if now_s >= state.failure_report.until_s and not may_explain_report(state, now_s):
+    elif state.recovery.failure_report is not None:
+        if now_s >= state.recovery.failure_report.until_s and not may_explain_report(state, now_s):
             _handle_failure_report(state, now_s)
     else:
         advance_checks(state, now_s)
@@ -110,46 +112,59 @@ def _advance(state: JobState, now_s: float) -> None:
 def next_deadline_s(state: JobState, now_s: float) -> float | None:
     """Return when `advance` must run if no event arrives first, or None if there is no deadline."""
     deadlines: list[float | None]
-    if state.over is not None:
+    phase = state.phase
+    if phase is JobPhase.OVER:
         return None
-    if state.stopping is not None or state.ending is not None:
-        deadlines = [end.until_s for end in (state.stopping, state.ending) if end is not None]
-    elif state.finishing or all_exited_cleanly(state):
-        deadlines = [state.status_until_s, state.release_at_s]
+    if phase.is_exiting:
+        deadlines = [
+            end.until_s for end in (state.lifecycle.stopping, state.lifecycle.ending) if end is not None
+        ]
+    elif phase is JobPhase.FINISHING or all_exited_cleanly(state):
+        deadlines = [state.finish.status_until_s, state.finish.release_at_s]
     elif state.checkpoints.last is not None:
         deadlines = []
-    elif state.config.observe and not state.restarting:
-        deadlines = [state.gather_until_s]
-        if state.failure_report is not None:
-            deadlines.append(None if may_explain_report(state, now_s) else state.failure_report.until_s)
+    elif state.config.observe and phase is JobPhase.RUNNING:
+        deadlines = [state.recovery.gather_until_s]
+        if state.recovery.failure_report is not None:
+            deadlines.append(
+                None if may_explain_report(state, now_s) else state.recovery.failure_report.until_s
+            )
         elif not state.gone():
             deadlines += _spare_deadlines(state)
-    elif state.restarting:
-        deadlines = [state.idle_until_s, *waiting_deadlines(state), *placement_deadlines(state, now_s)]
+    elif phase in (JobPhase.NEW, JobPhase.STARTING):
+        deadlines = [
+            state.members.launch.idle_until_s,
+            *waiting_deadlines(state),
+            *placement_deadlines(state, now_s),
+        ]
     elif state.gone():
-        deadlines = [state.gather_until_s]
-        if state.gather_until_s is None:
+        deadlines = [state.recovery.gather_until_s]
+        if state.recovery.gather_until_s is None:
             deadlines = [
                 *waiting_deadlines(state),
                 *placement_deadlines(state, now_s),
-                state.failure_report.until_s if state.failure_report else None,
-                state.in_place_until_s if state.in_place_until_s > now_s else None,
+                state.recovery.failure_report.until_s if state.recovery.failure_report else None,
+                state.recovery.in_place_until_s if state.recovery.in_place_until_s > now_s else None,
             ]
-    elif state.failure_report is not None:
-        deadlines = [None if may_explain_report(state, now_s) else state.failure_report.until_s]
+    elif state.recovery.failure_report is not None:
+        deadlines = [None if may_explain_report(state, now_s) else state.recovery.failure_report.until_s]
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
-    deadlines += watch_deadlines(state, now_s) if state.suspected else []
+    deadlines += watch_deadlines(state, now_s) if state.node_health.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += resize_deadlines(state, now_s)
-    due = [mark for mark in (*deadlines, state.absent_until_s, broadcast_due_s(state)) if mark is not None]
+    due = [
+        mark
+        for mark in (*deadlines, state.node_health.absent_until_s, broadcast_due_s(state))
+        if mark is not None
+    ]
     return max(now_s, min(due)) if due else None
 
 
 def _spare_deadlines(state: JobState) -> list[float | None]:
     """Return the deadlines for replenishing and testing spares."""
-    return [state.refill_at_s if state.incident is None else None, *check_deadlines(state)]
+    return [state.spare_pool.refill_at_s if state.incident is None else None, *check_deadlines(state)]
 
 
 # ---- vacant ranks -------------------------------------------------------------------------------
@@ -158,19 +173,19 @@ def _spare_deadlines(state: JobState) -> list[float | None]:
 def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     newest = state.newest
     assert newest is not None
-    state.gather_until_s = None
+    state.recovery.gather_until_s = None
     exited = [number for number in gone if state.members.workers[number].status == 0]
     if left := [number for number in exited if not is_warming_up(state, number)]:
         _handle_early_exits(state, left, gone, now_s)
         return
-    state.failure_report = None  # the death explains it
-    if state.absent and not _has_survivor(state):
+    state.recovery.dismiss_report()  # the death explains it
+    if state.node_health.absent and not _has_survivor(state):
         return  # after a power cut the other nodes return without their ranks too, and nothing can be replaced
-    if not state.setup_over:
+    if not state.progress.setup_over:
         reason = state.incident.reason if state.incident else "a worker was lost"
         _restart_setup(state, reason, now_s)
         return
-    if why := unprotected(state, gone) or state.unrestorable:
+    if why := unprotected(state, gone) or state.recovery.unrestorable:
         _give_up(state, why, now_s)
         return
     if (
@@ -180,14 +195,14 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     ):
         # No worker is left to give a replacement the state or the results of the setup collectives.
         assert state.incident is not None
-        state.incident.steps_lost = max(state.incident.steps_lost, state.published)
+        state.incident.steps_lost = max(state.incident.steps_lost, state.progress.published)
         # A controller that finds no rank alive was started to resume the job, which is no crash loop.
-        relaunched = state.published_before is not None and state.config.checkpoints is not None
+        relaunched = state.progress.published_before is not None and state.config.checkpoints is not None
         _restart(
             state, "rollback", f"{state.incident.reason}: no live copy is left", now_s, counted=not relaunched
         )
         return
-    failed = [number for number in gone if number not in state.in_place]
+    failed = [number for number in gone if number not in state.recovery.in_place]
     colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
     gone = [*gone, *colocated]
     vacant = vacant_ranks(newest, gone, state.moves.retired)
@@ -217,7 +232,9 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
 def _has_survivor(state: JobState) -> bool:
     """Return whether a member is alive on a node that has rejoined this controller."""
     workers = state.members.workers
-    return any(workers[n].active and workers[n].node not in state.absent for n in state.member_ranks)
+    return any(
+        workers[n].active and workers[n].node not in state.node_health.absent for n in state.member_ranks
+    )
 
 
 def _can_rebuild_all(state: JobState, now_s: float) -> bool:
@@ -229,7 +246,7 @@ def _can_rebuild_all(state: JobState, now_s: float) -> bool:
 
 def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:
     """Return an idle worker for each vacant rank, or else None after arranging for more."""
-    in_place = successors_in_place(state, vacant, now_s) if state.in_place else {}
+    in_place = successors_in_place(state, vacant, now_s) if state.recovery.in_place else {}
     reserved = {worker.number for worker in in_place.values()}
     others = [rank for rank in vacant if rank not in in_place]
     grouped = reserve_workers(state, others, reserved, now_s)
@@ -272,7 +289,7 @@ def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
     if state.config.checkpoints is None or state.incident is None:
         _give_up(state, why, now_s)
     else:
-        give_up(state, state.last_exit_code or 1, f"{state.incident.reason}; {why}", now_s)
+        give_up(state, state.recovery.last_exit_code or 1, f"{state.incident.reason}; {why}", now_s)
 
 
 def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
@@ -288,7 +305,7 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
 def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True) -> None:
     """Restart all ranks, unless the restart budget is exhausted."""
     restart_all_ranks(state, resolution, reason, now_s, counted=counted)
-    if state.over is None and state.ending is None:
+    if state.phase is not JobPhase.OVER and state.lifecycle.ending is None:
         advance_startup(state, now_s)
 
 
@@ -298,7 +315,9 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
     for rank in changed_ranks(before.ranks, after.ranks):
         old, new = before.ranks[rank], after.ranks[rank]
         living = state.members.workers[old].active
-        fate = "moves with its node" if living else "restarts" if old in state.in_place else "is gone"
+        fate = (
+            "moves with its node" if living else "restarts" if old in state.recovery.in_place else "is gone"
+        )
         default = f"rank {rank}: worker {old} {fate}"
         parts.append(f"{why.get(rank, default)}; worker {new} takes over")
     return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
@@ -307,9 +326,11 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
 def _handle_early_exits(state: JobState, left: Sequence[int], gone: Sequence[int], now_s: float) -> None:
     """Handle workers that exited with status 0. The script chose to stop, so they are not replaced."""
     names = ", ".join(state.name(number) for number in left)
-    others_failed = state.failure_report is not None and now_s >= state.failure_report.until_s
+    others_failed = (
+        state.recovery.failure_report is not None and now_s >= state.recovery.failure_report.until_s
+    )
     if state.transparent and len(gone) > len(left) and state.incident is not None:
-        state.end(state.last_exit_code, f"{state.incident.reason}, after {names} had ended", now_s)
+        state.end(state.recovery.last_exit_code, f"{state.incident.reason}, after {names} had ended", now_s)
     elif others_failed or len(gone) > len(left):
         first = min(left, key=lambda number: state.members.workers[number].step)
         reason = (
@@ -339,7 +360,7 @@ def _acquire_workers(
     for node, slot in state.healthiest_first(free, now_s)[: max(0, wanted)]:
         if not may_start_worker(state):
             break
-        if state.start_failures >= state.config.start_failure_limit:
+        if state.restarts.start_failures >= state.config.start_failure_limit:
             break
         count_worker_start(state, now_s)
         reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
@@ -350,8 +371,10 @@ def _acquire_workers(
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
     elif shrink_if_due(state, ranks, now_s):
         return
-    elif may_give_up and state.start_failures >= state.config.start_failure_limit:
-        _give_up_without_spare(state, f"the last {state.start_failures} workers died while starting", now_s)
+    elif may_give_up and state.restarts.start_failures >= state.config.start_failure_limit:
+        _give_up_without_spare(
+            state, f"the last {state.restarts.start_failures} workers died while starting", now_s
+        )
         return
     elif may_give_up and not state.config.spares and not may_start_worker(state):
         _give_up_without_spare(
@@ -360,8 +383,8 @@ def _acquire_workers(
         return
     elif not may_start_worker(state):
         what = f"a spare for {ranks}: the restart limit is reached (max restarts {limit})"
-    elif state.start_failures >= state.config.start_failure_limit:
-        what = f"a spare for {ranks}: the last {state.start_failures} workers died while starting"
+    elif state.restarts.start_failures >= state.config.start_failure_limit:
+        what = f"a spare for {ranks}: the last {state.restarts.start_failures} workers died while starting"
     elif machine := request_machine(state, f"there is neither a spare nor a free slot for {ranks}", now_s):
         what = f"{machine}, for {ranks}"
     else:
@@ -374,7 +397,7 @@ def _acquire_workers(
 
 def _handle_failure_report(state: JobState, now_s: float) -> None:
     """Handle a failure report that no death explains: reconnect the same workers, or escalate."""
-    failure_report, newest = state.failure_report, state.newest
+    failure_report, newest = state.recovery.failure_report, state.newest
     assert failure_report is not None and newest is not None
     reason = (
         f"{state.name(failure_report.worker)} reports: {failure_report.reason}; no worker is known to have "
@@ -382,10 +405,10 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     )
     state.open_incident("complaint", reason, now_s, failure_report.failed_s, None)
     count_failed_generation(state, now_s)
-    is_own_failure = GROUP_SETUP_FAILED in failure_report.reason and not state.suspected
+    is_own_failure = GROUP_SETUP_FAILED in failure_report.reason and not state.node_health.suspected
     if is_own_failure and not has_progress(state) and not may_restart_all(state, now_s):
         train_unprotected(state, failure_report.reason, now_s)
-    elif not state.setup_over:
+    elif not state.progress.setup_over:
         _restart_setup(state, reason, now_s)
     elif why := failed_check(state, SCRIPT):
         _give_up(state, why, now_s)
@@ -409,14 +432,19 @@ def _describe_unreachable(state: JobState) -> str:
 def _refill(state: JobState, now_s: float) -> None:
     """Start spares up to the configured number, once training has resumed."""
     config = state.config
-    if state.refill_at_s is None or now_s < state.refill_at_s or state.incident is not None:
+    if (
+        state.spare_pool.refill_at_s is None
+        or now_s < state.spare_pool.refill_at_s
+        or state.incident is not None
+    ):
         return
-    state.refill_at_s = None
-    if config.transparent and not state.members.launch.mode and not state.setup_over:
+    state.spare_pool.refill_at_s = None
+    if config.transparent and not state.members.launch.mode and not state.progress.setup_over:
         return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
-    if state.start_failures >= config.start_failure_limit:
+    if state.restarts.start_failures >= config.start_failure_limit:
         state.log(
-            f"the last {state.start_failures} spares died while starting: no more will be started", "warning"
+            f"the last {state.restarts.start_failures} spares died while starting: no more will be started",
+            "warning",
         )
         return
     missing = config.world_size + config.spares - state.members.active_count()

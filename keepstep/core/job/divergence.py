@@ -24,6 +24,7 @@ from keepstep.core.job.protection.self_checks import unprotected
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.replicas.comparison import ReplicaKind, compare, decode_all, list_names
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.text import numbers
 from keepstep.errors import WireError
 
@@ -59,9 +60,9 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
 
 
 def _nan_found(state: JobState, event: NanFound) -> None:
-    if state.comparisons.has_reported_nan:
+    if state.protection.comparisons.has_reported_nan:
         return
-    state.comparisons.has_reported_nan = True
+    state.protection.comparisons.has_reported_nan = True
     rank = state.member_ranks[event.worker]
     state.persist("note", {"about": "nan", "rank": rank, "step": event.step, "clean_step": event.clean_step})
     if event.clean_step is None:
@@ -76,11 +77,11 @@ def _nan_found(state: JobState, event: NanFound) -> None:
 
 
 def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> None:
-    shard = state.shards.get(state.member_ranks[event.worker])
-    if shard is None or len(state.shards) < state.config.world_size:
+    shard = state.protection.shards.get(state.member_ranks[event.worker])
+    if shard is None or len(state.protection.shards) < state.config.world_size:
         return
     size = len(state.ranks_with_shard(shard))
-    encoded = state.comparisons.add(shard, event.lineage, event.worker, event.table, size)
+    encoded = state.protection.comparisons.add(shard, event.lineage, event.worker, event.table, size)
     if encoded is None or len(set(encoded.values())) == 1:
         return
     if not all(map(state.is_member, encoded)):
@@ -112,27 +113,27 @@ def _diverged(
     outvoted: Sequence[int],
     now_s: float,
 ) -> None:
-    if state.divergence:
+    if state.protection.divergence:
         return  # copies made since then would fake a majority
     victims = [one for one in outvoted if state.is_member(one) and state.members.workers[one].active]
     if outvoted and not victims:
         return
     what, ranks = list_names(names), _ranks(state, victims or compared)
     if obstacle := _why_not_rebuild(state, step, victims):
-        state.divergence = text = (
+        state.protection.divergence = text = (
             f"replicas differ in {what} after step {step} (ranks {numbers(ranks)}): silent data corruption, or "
             f"the script updates them differently on each rank; {obstacle}"
         )
-        state.replicas.mark_differing(ranks)
-        state.persist("note", {"about": ABOUT, **state.replicas.body()})
+        state.protection.replicas.mark_differing(ranks)
+        state.persist("note", {"about": ABOUT, **state.protection.replicas.body()})
         state.persist("note", {"about": "fingerprint", "text": text, "step": step, "ranks": ranks})
         state.log(f"protection off: {text}. Training continues", "error")
         return
     state.persist("note", {"about": "corruption", "names": what, "step": step, "ranks": ranks})
-    state.comparisons.rebuilt.update(dict.fromkeys(ranks, step))
+    state.protection.comparisons.rebuilt.update(dict.fromkeys(ranks, step))
     text = f"has silent data corruption ({what} differed from the majority of its replicas after step {step})"
     for victim in victims:
-        if state.over is None:
+        if state.phase is not JobPhase.OVER:
             count_slot_failure(state, state.members.workers[victim], now_s, conclusive=True)
             member_lost(state, state.members.workers[victim], "hardware", text, now_s, None)
             state.kill(victim, "silent data corruption")
@@ -143,9 +144,9 @@ def _diverged(
 def _why_not_rebuild(state: JobState, step: int, victims: Sequence[int]) -> str:
     if not victims:
         return "there is no majority to rebuild from"
-    if state.finishing or state.ending or state.stopping:
+    if state.phase.is_past_training:
         return "the job is ending"
-    rebuilt = state.comparisons.rebuilt
+    rebuilt = state.protection.comparisons.rebuilt
     if any(rank in rebuilt and step - rebuilt[rank] < RELAPSE_STEPS for rank in _ranks(state, victims)):
         return "the difference returned after a rebuild"
     return unprotected(state, victims) or ""

@@ -17,10 +17,10 @@ from keepstep.core.state.job_state import JobState
 def end_or_check_again(state: JobState, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
     """Handle a script that has ended by itself."""
     checkpoints = state.checkpoints
-    step = max(state.final_step, state.committed_steps())
+    step = max(state.finish.final_step, state.committed_steps())
     is_early = state.start_step > 0 and step < checkpoints.expected_step
     is_deliberate = exit_code == 0 or (by == "exit" and exit_code != 1)
-    is_disturbed = state.restarting or state.incident or checkpoints.last or state.moves.pending
+    is_disturbed = state.lifecycle.restarting or state.incident or checkpoints.last or state.moves.pending
     if not is_early or not is_deliberate or is_disturbed:
         state.end(exit_code, reason, now_s, by=by)
         return
@@ -42,9 +42,9 @@ def postpone_exit(state: JobState, early_exit: EarlyExit) -> None:
     checkpoints.expected_step = 0
     checkpoints.started = False
     checkpoints.loading = set()
-    state.restarting = True
-    state.finishing = False
-    state.final_step = 0
-    state.cut_short = {}
-    state.ending = None
-    state.status_until_s = None
+    state.lifecycle.restart()
+    state.lifecycle.cancel_finishing()
+    state.finish.final_step = 0
+    state.finish.cut_short = {}
+    state.lifecycle.cancel_ending()
+    state.finish.status_until_s = None

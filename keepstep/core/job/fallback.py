@@ -17,10 +17,10 @@ def protection_unavailable(state: JobState, event: SelfCheckFailed, now_s: float
     """Handle a worker that cannot be protected: its self-test has failed, or its setup of a process group."""
     launch = state.members.launch
     worker = state.members.workers.get(event.worker)
-    if worker is None or not worker.active or launch.obstacle or state.ending or state.stopping:
+    if worker is None or not worker.active or launch.obstacle or state.phase.is_exiting:
         return
     is_rank = event.worker in launch.ranks or state.is_member(event.worker)
-    if state.setup_over or (launch.mode and not is_rank):
+    if state.progress.setup_over or (launch.mode and not is_rank):
         state.log(f"{state.name(event.worker)} cannot replace a rank: {event.reason}", "warning")
     elif has_progress(state):
         reason = f"{event.reason}. Without protection, the job would start again from step 0"
@@ -73,10 +73,10 @@ def forget_protected_start(state: JobState) -> None:
     launch.runs_only_script = True
     state.generations.clear()
     state.invalidate_members()
-    state.restarting = True
+    state.lifecycle.restart()
     state.checkpoints.loading = set()
-    state.failure_report = None
-    state.waiting = None
-    state.idle_until_s = None
+    state.recovery.dismiss_report()
+    state.stop_waiting()
+    state.members.launch.idle_until_s = None
     state.broadcast.known = None
     state.broadcast.due_s = None

@@ -13,6 +13,7 @@ from keepstep.core.job.protection.self_checks import why_no_mode
 from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker
 from keepstep.exit_codes import EXIT_USAGE
 
@@ -50,7 +51,7 @@ def before_init(state: JobState) -> bool:
     if launch.obstacle:
         return True
     if not launch.init_called:
-        checked = bool(state.spare_tests or members.failed_checks)
+        checked = bool(state.spare_pool.tests or members.failed_checks)
         launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.idle())
     return not launch.init_called
 
@@ -70,13 +71,14 @@ def supervise(state: JobState, now_s: float) -> bool:
     if launch.relaunching:
         if members.alive_count():
             return False
-        launch.relaunching, launch.ranks = False, {}
+        launch.relaunching = False
+        launch.ranks = {}
         return True
     ended = [worker for worker in members.inactive() if worker.number in launch.ranks]
     failed = [worker for worker in ended if worker.status != 0]
     if failed and state.transparent:
         _fail_or_relaunch(state, failed[0], now_s)
-        return state.over is None and supervise(state, now_s)
+        return state.phase is not JobPhase.OVER and supervise(state, now_s)
     if not before_init(state):
         for worker in ended:
             if worker.status == 0:
@@ -85,17 +87,18 @@ def supervise(state: JobState, now_s: float) -> bool:
                     "call it"
                 )
                 state.end(EXIT_USAGE, reason, now_s, by="usage")
-        return state.over is None
+        return state.phase is not JobPhase.OVER
     unprotected = runs_unprotected(state)
     if launch.notice_at_s is not None and (now_s >= launch.notice_at_s or launch.exited_without_init):
         launch.notice_at_s = None
         state.log(f"{why_no_mode(state)}: {NOTICE}", "warning")
     if not unprotected:
         return True
-    state.waiting, state.idle_until_s = None, launch.notice_at_s
+    state.stop_waiting()
+    state.members.launch.idle_until_s = launch.notice_at_s
     if failed:
         _fail_or_relaunch(state, failed[0], now_s)
-        return state.over is None and supervise(state, now_s)
+        return state.phase is not JobPhase.OVER and supervise(state, now_s)
     if len(ended) == len(launch.ranks):
         state.end(0, f"all ranks have finished, unprotected: {why_no_mode(state)}", now_s)
     return False
@@ -116,7 +119,8 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
         state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
         return
     launch.restart_count += 1
-    launch.relaunching, state.idle_until_s = True, None
+    launch.relaunching = True
+    state.members.launch.idle_until_s = None
     state.log(f"{reason}; restarting all ranks ({launch.restart_count} of {config.max_restarts})", "warning")
     for other in state.members.active():
         state.kill(other.number, reason, config.stop_grace_s)

@@ -134,6 +134,7 @@ from keepstep.core.job.snapshot import snapshot
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 
 __all__ = ["JobConfig", "JobMachine"]
@@ -166,7 +167,7 @@ class JobMachine:
     def step(self, event: Event, now_s: float) -> list[Action]:
         """Apply one event and return the actions to execute, in order."""
         state = self.state
-        if state.over is None:
+        if state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             expire_absent_nodes(state, now_s)
             watch_nodes(state, now_s)
@@ -294,7 +295,7 @@ class JobMachine:
             case SignalSeen():
                 signal_seen(state, event, now_s)
             case NetworkRated():
-                state.impaired = event.impaired
+                state.node_health.impaired = event.impaired
             case PersistFailed():
                 self._persist_failed(event)
             case PersistResumed():
@@ -318,12 +319,15 @@ class JobMachine:
 
     def away(self) -> frozenset[str]:
         """Return the nodes whose agents have not rejoined since this controller was restored."""
-        return frozenset(self.state.absent)
+        return frozenset(self.state.node_health.absent)
 
     def is_cut_short(self) -> bool:
         """Return whether the job was told to stop before its last step. It may still be saving."""
         last = self.state.checkpoints.last
-        return bool(self.state.stopping or (last and last.signal)) and not self.state.finishing
+        return (
+            bool(self.state.lifecycle.stopping or (last and last.signal))
+            and not self.state.lifecycle.finishing
+        )
 
     def machines_to_return(self) -> list[ReturnMachine]:
         """Return the actions that release preempted machines after the job has ended."""
@@ -335,8 +339,8 @@ class JobMachine:
 
     def _begin(self) -> None:
         state = self.state
-        if not state.begun:
-            state.begun = True
+        if state.phase is JobPhase.NEW:
+            state.lifecycle.begin()
             config = state.config
             body = {"job": config.job, "world_size": config.world_size, "spares": config.spares}
             if config.checkpoints is not None:
@@ -353,23 +357,23 @@ class JobMachine:
         worker = self.state.members.workers.get(event.worker)
         if worker is None or worker.stage not in (WorkerStage.STARTING, WorkerStage.IDLE):
             return
-        self.state.start_failures = 0
-        if self.state.restarting and event.readiness == "hot":
+        self.state.restarts.start_failures = 0
+        if self.state.lifecycle.restarting and event.readiness == "hot":
             self.state.kill(worker.number, "it warmed up before the job was restarted")
             return
         worker.stage, worker.readiness = WorkerStage.IDLE, event.readiness
         worker.pid = event.pid or worker.pid
         if event.readiness == "hot":
-            self.state.warmup_failures = 0
+            self.state.spare_pool.warmup_failures = 0
             enforce_memory_limit(self.state, worker, event.held_bytes)
 
     def _warm_up_spares(self) -> None:
         """Tell spares to warm up, unless a rank is vacant and they are about to be assigned to it."""
         state = self.state
         if (
-            state.over is None
-            and not state.restarting
-            and not state.finishing
+            state.phase is not JobPhase.OVER
+            and not state.lifecycle.restarting
+            and not state.lifecycle.finishing
             and not (state.waiting or state.checkpoints.last)
         ):
             state.warm_up_spares()
@@ -383,7 +387,7 @@ class JobMachine:
             if worker.status is None:  # a status that its agent held for later delivery
                 worker.status, worker.phase = event.status, event.phase
             return
-        if not event.gone and (state.finishing or not worker.active):
+        if not event.gone and (state.lifecycle.finishing or not worker.active):
             return
         worker.step, worker.phase = max(worker.step, event.step), event.phase
         advance_published(state, event.worker, event.published)
@@ -393,9 +397,9 @@ class JobMachine:
     def _worker_suspected(self, event: WorkerSuspected, now_s: float) -> None:
         state = self.state
         worker = state.members.workers.get(event.worker)
-        if worker is None or not worker.active or state.ending or state.stopping:
+        if worker is None or not worker.active or state.phase.is_exiting:
             return
-        if state.finishing:
+        if state.lifecycle.finishing:
             # It may only be waiting for ranks that have exited. Release it first, and kill it if it is
             # reported again.
             if worker.released:
@@ -428,7 +432,7 @@ class JobMachine:
             state.log(
                 f"{name} is considered failed: {event.reason}; replacing it, no rank is affected", "warning"
             )
-        if state.over is None:
+        if state.phase is not JobPhase.OVER:
             state.kill(event.worker, event.reason)
 
     # ---- shutdown --------------------------------------------------------------------------------
@@ -439,7 +443,7 @@ class JobMachine:
             return
         worker = state.members.workers[event.worker]
         worker.finished, worker.step = True, max(worker.step, event.step)
-        if not state.finishing:
+        if not state.lifecycle.finishing:
             begin_finish(state, event, now_s)
 
     def _persist_failed(self, event: PersistFailed) -> None:

@@ -50,5 +50,5 @@ def set_mode(state: JobState, mode: str, now_s: float) -> None:
             )
     elif not state.config.expects_init:
         state.log("model-aware mode: the script calls keepstep.init()")
-    if state.config.transparent and not state.restarting:  # spares were waiting for the mode
+    if state.config.transparent and not state.lifecycle.restarting:  # spares were waiting for the mode
         refill_later(state, now_s)

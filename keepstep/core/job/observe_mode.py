@@ -28,11 +28,15 @@ def observe(state: JobState, now_s: float, *, held: bool) -> None:
     gone = [number for number in state.gone() if state.members.workers[number].status != 0]
     causes = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
     if causes:
-        if state.gather_until_s is not None and now_s < state.gather_until_s:
+        if state.recovery.gather_until_s is not None and now_s < state.recovery.gather_until_s:
             return
         _end_with(state, causes, now_s)
-    elif state.failure_report is not None and not held and now_s >= state.failure_report.until_s:
-        failure_report, state.failure_report = state.failure_report, None
+    elif (
+        state.recovery.failure_report is not None
+        and not held
+        and now_s >= state.recovery.failure_report.until_s
+    ):
+        failure_report, state.recovery.failure_report = state.recovery.failure_report, None
         lost = [node.name for node in state.suspects() if node.loss_logged and state.has_members(node.name)]
         if lost:  # already reported as a separate incident
             if gone:
@@ -135,7 +139,7 @@ def _close(state: JobState, incident: Incident, would: dict[str, Any], now_s: fl
 def _same_map(state: JobState) -> dict[str, Any]:
     assert state.newest is not None
     number = state.newest.number + 1
-    if not state.setup_over:
+    if not state.progress.setup_over:
         return _restart("would restart all ranks from the start of the script")
     text = f"would reconnect the same workers as generation {number} and retry the current step"
     return _would(text, generation=number, course="same_map", recomputed=1)
@@ -149,14 +153,14 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
         if fence
         else "would "
     )
-    if not state.setup_over:
+    if not state.progress.setup_over:
         return _restart(f"{begin}restart all ranks from the start of the script (failure during setup)")
     vacant = vacant_ranks(newest, gone)
     orphans = [rank for rank in vacant if not _has_replica(state, rank, vacant)]
     if orphans and state.config.redundancy == "off":
         ranks = ", ".join(map(str, orphans))
         text = f"{begin}restart the script from its own checkpoint: rank {ranks} has no live replica"
-        return _would(text, course="rollback", lost=state.published)
+        return _would(text, course="rollback", lost=state.progress.published)
     spares = [worker for worker in state.spares() if worker.number not in gone]
     grouped = [rank for rank in vacant if group_of(state, rank)]
     vacant = tuple(rank for rank in vacant if rank not in grouped)
@@ -179,10 +183,10 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
 
 def _has_replica(state: JobState, rank: int, vacant: Sequence[int]) -> bool:
     """Return whether a live rank holds the same shard. Assume so if the shard is unknown."""
-    shard = state.shards.get(rank)
+    shard = state.protection.shards.get(rank)
     if shard is None:
         return True
-    return any(other not in vacant and held == shard for other, held in state.shards.items())
+    return any(other not in vacant and held == shard for other, held in state.protection.shards.items())
 
 
 def _restart(text: str) -> dict[str, Any]:

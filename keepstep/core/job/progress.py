@@ -11,7 +11,8 @@ from keepstep.core.job.scheduling.migration import force_switch, retire_donors
 from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.incident import Incident, loss_is_upper_bound
-from keepstep.core.state.job_state import FailureReport, JobState
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.recovery import FailureReport
 
 RESUME_REPORT_WAIT_S = 5.0  # after the announcement; by then all members have usually reported resuming
 # Ranks that had already passed the commit barrier can still publish one step, so two are needed as evidence.
@@ -26,16 +27,16 @@ def is_current_report(state: JobState, worker: int, generation: int) -> bool:
 
 def _members_among(state: JobState, workers: Iterable[int]) -> list[int]:
     """Return the workers that belong to the generation in effect. A bulk version of `is_member`."""
-    places = {} if state.restarting else state.member_ranks
+    places = {} if state.lifecycle.restarting else state.member_ranks
     return [worker for worker in workers if worker in places]
 
 
 def advance_published(state: JobState, worker: int, published: int) -> None:
     """Advance the published step count. Non-members are ignored, because their steps may predate a restart."""
-    if not state.is_member(worker) or published <= state.published:
+    if not state.is_member(worker) or published <= state.progress.published:
         return
-    state.published = published
-    if not state.setup_over and published >= state.setup_steps:
+    state.progress.published = published
+    if not state.progress.setup_over and published >= state.setup_steps:
         state.end_setup()
 
 
@@ -44,7 +45,7 @@ def failure_reported(state: JobState, event: FailureReported, now_s: float) -> N
     if worker is None or not state.is_member(event.worker) or state.newest is None:
         return
     worker.step = max(worker.step, event.step)
-    if state.finishing:
+    if state.lifecycle.finishing:
         state.release((event.worker,))
         return
     if state.moves.pending and event.generation == state.newest.number - 1:
@@ -56,9 +57,9 @@ def failure_reported(state: JobState, event: FailureReported, now_s: float) -> N
     failed_s = now_s if event.first_evidence_s is None else min(event.first_evidence_s, now_s)
     if state.incident is not None:
         state.incident.first_evidence_s = min(state.incident.first_evidence_s, failed_s)
-    if state.failure_report is None:
+    if state.recovery.failure_report is None:
         until_s = now_s + report_wait_s(state)
-        state.failure_report = FailureReport(
+        state.recovery.failure_report = FailureReport(
             worker=event.worker, reason=event.reason, failed_s=failed_s, seen_s=now_s, until_s=until_s
         )
 
@@ -72,8 +73,8 @@ def progressed(
         state.members.workers[number].step = steps[number]
     if members:
         advance_published(state, members[0], published)
-        state.moves.step_timer.observe(state.published, now_s)
-    newest = None if state.restarting else state.newest
+        state.moves.step_timer.observe(state.progress.published, now_s)
+    newest = None if state.lifecycle.restarting else state.newest
     if state.incident is not None and newest is not None and generation == newest.number:
         _close_on_progress(state, state.incident, now_s)
 
@@ -83,15 +84,15 @@ def _close_on_progress(state: JobState, incident: Incident, now_s: float) -> Non
     since_s = incident.opened_s if incident.announced_s is None else incident.announced_s
     if (
         state.gone()
-        or state.failure_report is not None
+        or state.recovery.failure_report is not None
         or state.moves.pending
         or now_s < since_s + RESUME_REPORT_WAIT_S
     ):
         return
     if incident.published_then is None:
-        incident.published_then = state.published
-    elif state.published >= incident.published_then + PROGRESS_EVIDENCE_STEPS:
-        _finish_recovery(state, state.published, now_s)
+        incident.published_then = state.progress.published
+    elif state.progress.published >= incident.published_then + PROGRESS_EVIDENCE_STEPS:
+        _finish_recovery(state, state.progress.published, now_s)
 
 
 def recovery_planned(state: JobState, event: NodeRecoveryPlanned, now_s: float) -> None:
@@ -109,22 +110,27 @@ def recovery_planned(state: JobState, event: NodeRecoveryPlanned, now_s: float) 
         state.log(f"generation {event.generation}: {event.reason}", "error")
         incident = state.open_incident("complaint", event.reason, now_s, None, None)
         incident.record_plan(event, members[:1], now_s)
-        incident.steps_lost = max(incident.steps_lost, state.published)
+        incident.steps_lost = max(incident.steps_lost, state.progress.published)
         restart_all_ranks(state, "rollback", f"no live copy is left ({event.reason})", now_s)
         return
     if state.incident is not None:
         state.incident.record_plan(event, members, now_s)
-    first, state.last_plan_generation = event.generation != state.last_plan_generation, event.generation
+    is_first_report = event.generation != state.progress.last_plan_generation
+    state.progress.last_plan_generation = event.generation
     # Check only the first report: all are equal, and steps may be published before a late one arrives. A plan
     # resent to a restarted controller can also be older than the published steps.
-    held = state.published if state.published_before is None else state.published_before
-    if first and event.target < held:
+    held = (
+        state.progress.published
+        if state.progress.published_before is None
+        else state.progress.published_before
+    )
+    if is_first_report and event.target < held:
         lost = held - event.target
         text = f"generation {event.generation} rolls back from step {held} to {event.target}"
         state.log(f"{text}: {lost} committed steps are lost ({event.reason})", "error")
         state.persist("note", {"about": "rollback", "text": text})
-        state.published = event.target
-        state.published_before = None
+        state.progress.published = event.target
+        state.progress.published_before = None
         if state.incident is not None:
             state.incident.steps_lost += lost
 
@@ -142,11 +148,11 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
     if state.incident is not None:
         places = state.member_ranks
         state.incident.record_resumed({number: places[number] for number in members}, now_s)
-    state.resumed.update(members)
-    state.start_failures = 0
-    if len(state.resumed) < len(state.newest.ranks):
+    state.progress.resumed.update(members)
+    state.restarts.start_failures = 0
+    if len(state.progress.resumed) < len(state.newest.ranks):
         return  # the common case, reached once per rank
-    if not state.resumed.issuperset(state.newest.ranks) or state.gone():
+    if not state.progress.resumed.issuperset(state.newest.ranks) or state.gone():
         return
     if state.incident is not None and not state.incident.generations:
         return  # a restored incident: these resent reports predate the failure

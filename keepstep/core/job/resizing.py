@@ -22,6 +22,7 @@ from keepstep.core.job.startup import advance_startup, restart_with_size
 from keepstep.core.state.incident import RESIZE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.resizing import GrowthSave
 from keepstep.exit_codes import EXIT_USAGE
 
@@ -33,10 +34,12 @@ MAX_GROWTH_WAIT_S = 3600.0
 def advance_resize(state: JobState, now_s: float) -> None:
     """Restart once a save for a resize is over, and grow when it is time. It runs after every event."""
     config, last = state.config, state.checkpoints.last
-    if not config.min_nodes or state.over is not None:
+    if not config.min_nodes or state.phase is JobPhase.OVER:
         return
     is_model_aware = config.expects_init or state.members.launch.mode == MODEL_AWARE
-    if config.checkpoints is None and (is_model_aware or (state.setup_over and not state.transparent)):
+    if config.checkpoints is None and (
+        is_model_aware or (state.progress.setup_over and not state.transparent)
+    ):
         reason = (
             f"--nnodes {config.min_nodes}:{config.nodes} needs --checkpoint-dir in model-aware mode: "
             "a checkpoint carries the state to the new ranks"
@@ -44,7 +47,7 @@ def advance_resize(state: JobState, now_s: float) -> None:
         state.end(EXIT_USAGE, reason, now_s, by="usage")
     elif last is not None and last.shrinks and last.outcome:
         state.checkpoints.last = None
-        if not (state.ending or state.restarting or state.finishing):
+        if not (state.lifecycle.ending or state.lifecycle.restarting or state.lifecycle.finishing):
             _restart(state, last.reason, now_s)
     elif state.resize.save is not None:
         _advance_growth_save(state, state.resize.save, now_s)
@@ -80,9 +83,9 @@ def shrink_if_due(state: JobState, vacant: str, now_s: float) -> bool:
 
 def _is_training(state: JobState) -> bool:
     """Return whether all ranks train, with no recovery, migration or stop under way."""
-    ends = state.finishing or state.stopping or state.ending or state.checkpoints.last
-    recovers = state.incident or state.failure_report or state.gone() or state.absent
-    return state.setup_over and not (ends or recovers)
+    ends = state.phase.is_past_training or state.checkpoints.last
+    recovers = state.incident or state.recovery.failure_report or state.gone() or state.node_health.absent
+    return state.progress.setup_over and not (ends or recovers)
 
 
 def _growth_wait_s(state: JobState) -> float:
@@ -93,7 +96,7 @@ def _growth_wait_s(state: JobState) -> float:
 def _grow_if_due(state: JobState, now_s: float) -> None:
     config, resize = state.config, state.resize
     has_room = min(config.nodes, len(state.members.slots)) * config.ranks_per_node > config.world_size
-    if not has_room or not state.setup_over or (size := largest_size(state)) <= config.world_size:
+    if not has_room or not state.progress.setup_over or (size := largest_size(state)) <= config.world_size:
         resize.larger = None
         return
     if resize.larger is None or resize.larger[0] != size:

@@ -37,7 +37,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
         body = entry.body
         match entry.kind:
             case "job":
-                state.begun = True
+                state.lifecycle.begin()
             case "generation":
                 _restore_generation(state, body)
             case "incident":
@@ -59,9 +59,8 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                         open_incident = {**open_incident, "resolution": body.get("resolution", "")}
             case "end":
                 # The end was persisted, but may not have been executed.
-                state.over = EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"]))
-                state.actions.append(state.over)
-    state.shards = state.replicas.shards()
+                state.conclude(EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"])))
+    state.protection.shards = state.protection.replicas.shards()
     _restore_workers(state, lost)
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
@@ -78,7 +77,7 @@ def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:
     gone = {node for node in state.nodes if lost.get(node) and node not in in_use}
     for node in sorted(gone):
         state.link(state.nodes[node], AgentConnectionState.LOST)
-    state.absent = {worker.node for worker in workers.values()} - gone
+    state.node_health.absent = {worker.node for worker in workers.values()} - gone
     if (launch := state.members.launch).runs_only_script:  # earlier workers have Keepstep's process groups
         first = min(launch.ranks, default=state.members.next_number)
     for worker in workers.values():
@@ -91,21 +90,16 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     generation = generation_from_body(body)
     if generation.number != len(state.generations):
         raise ValueError(f"generation {generation.number} follows {len(state.generations) - 1} in the ledger")
-    state.generations.append(generation)
-    state.published_before = generation.start_step if generation.fresh else int(body.get("published", 0))
+    state.add_generation(generation)
+    state.progress.published_before = (
+        generation.start_step if generation.fresh else int(body.get("published", 0))
+    )
     state.all_members.update(generation.members)
-    state.node_groups.generation_started(fresh=generation.fresh)
     if generation.fresh:
-        state.restarting, state.published, state.setup_over = False, generation.start_step, False
         state.checkpoints.loading = set(generation.ranks) if generation.checkpoint else None
         state.checkpoints.loaded_size = int(body.get("saved_world_size", 0))
         state.resize.prior_updates = state.checkpoints.last = None
         state.checkpoints.started |= not generation.checkpoint
-        state.replicas = ReplicaTable(state.config.world_size)
-        state.forget_shards()
-        state.divergence = ""
-        state.comparisons.has_reported_nan = False
-        state.verification = state.verification.after_restart()
 
 
 def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float) -> None:
@@ -128,7 +122,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
         case "verification":
             state.verification.restore(body, state.config.world_size)
         case "in_place":
-            state.in_place[int(body["worker"])] = (
+            state.recovery.in_place[int(body["worker"])] = (
                 None if body["successor"] is None else int(body["successor"])
             )
         case "uses_gpus" if state.config.replace_unit == "auto":
@@ -155,13 +149,17 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             )
         case "resize":
             state.checkpoints.last = None
-            state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()
+            state.lifecycle.restart()
+            state.progress.setup_over = False
+            state.checkpoints.loading = set()
             state.set_world_size(int(body["world_size"]))
             state.resize.failed_sizes = set(map(int, body["failed_sizes"]))
         case "prior_updates":
             state.resize.prior_updates = int(body["updates"])
         case "restart":
-            state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()
+            state.lifecycle.restart()
+            state.progress.setup_over = False
+            state.checkpoints.loading = set()
         case "checkpoint":
             restore_checkpoint_note(state, body)
         case "drain":
@@ -187,33 +185,37 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.moves.retired.add(int(body["worker"]))
             state.invalidate_members()
         case "self_check":
-            failing = state.self_checks.setdefault(int(body["worker"]), {})
+            failing = state.protection.self_checks.setdefault(int(body["worker"]), {})
             failing[str(body["check"])] = str(body["reason"])
             if not body["reason"]:
                 del failing[str(body["check"])]
         case "fingerprint":
-            state.divergence = str(body["text"])
+            state.protection.divergence = str(body["text"])
         case "nan":
-            state.comparisons.has_reported_nan = True
+            state.protection.comparisons.has_reported_nan = True
         case "finished":
-            state.finishing, state.final_step = True, int(body["step"])
-            state.cut_short = {int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()}
+            state.lifecycle.begin_finishing()
+            state.finish.final_step = int(body["step"])
+            state.finish.cut_short = {
+                int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()
+            }
         case "spare_check":
             state.members.count_failed_check(str(body["node"]), int(body["slot"]))
         case "borrow":
             state.preemptions.restore(body)
         case "spare_memory" | "spare_rehearsal":
-            state.spares_stay_warm = True
+            state.spare_pool.stays_warm = True
         case "quarantine":
             state.members.quarantined.add((str(body["node"]), int(body["slot"])))
         case "state":
-            state.replicas = ReplicaTable.load(body)
+            state.protection.replicas = ReplicaTable.load(body)
         case "mirrors":
             state.mirrors.restore(body)
         case "setup_over":
             state.resize.trained_size = state.config.world_size
             resumed = state.transparent and state.start_step  # such a job has no steps of setup
-            state.setup_over, state.published = True, state.start_step if resumed else state.setup_steps
+            state.progress.setup_over = True
+            state.progress.published = state.start_step if resumed else state.setup_steps
 
 
 def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:

@@ -36,9 +36,9 @@ def can_replace(state: JobState, count: int, now_s: float) -> bool:
 
 def reserve_own_slot(state: JobState, worker: Worker, now_s: float) -> None:
     """Have the successor of a member start on its slot, once it has exited."""
-    state.in_place[worker.number] = None
+    state.recovery.in_place[worker.number] = None
     if worker.alive:
-        state.in_place_until_s = now_s + state.config.agent_wait_s
+        state.recovery.in_place_until_s = now_s + state.config.agent_wait_s
     state.persist("note", {"about": "in_place", "worker": worker.number, "successor": None})
 
 
@@ -50,10 +50,10 @@ def kill_to_restart(state: JobState, worker: Worker, text: str, now_s: float) ->
 
 def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
     """Handle a member that exited to be restarted from its snapshot."""
-    if worker.number in state.in_place:
+    if worker.number in state.recovery.in_place:
         return  # an earlier controller has recorded it
     incident = _restart_in_place(state, worker, "cannot replay its collectives", now_s)
-    shard = state.shards.get(state.member_ranks[worker.number])
+    shard = state.protection.shards.get(state.member_ranks[worker.number])
     # Before the vote, a worker exits only once an agent holds its tensors. After it, it may rely on a replica.
     if incident.target is None and shard is not None:
         incident.stashed_by[shard] = worker.node
@@ -69,10 +69,10 @@ def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) 
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     incident.restarted_in_place.append(rank)
     state.persist("incident_phase", incident.body())
-    if state.gather_until_s is None:
-        state.gather_until_s = now_s + state.config.gather_s
+    if state.recovery.gather_until_s is None:
+        state.recovery.gather_until_s = now_s + state.config.gather_s
     if (count := incident.restarted_in_place.count(rank)) > state.config.same_map_limit:
-        state.unrestorable = f"rank {rank} was restarted {count - 1} times without resuming training"
+        state.recovery.unrestorable = f"rank {rank} was restarted {count - 1} times without resuming training"
     return incident
 
 
@@ -82,20 +82,20 @@ def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) ->
     That is still the killed worker while it exits.
     """
     assert state.newest is not None
-    workers, avoided = state.members.workers, state.suspected | state.moves.draining.keys()
+    workers, avoided = state.members.workers, state.node_health.suspected | state.moves.draining.keys()
     found = {}
     for rank in vacant:
         old = workers[state.newest.ranks[rank]]
-        if old.number not in state.in_place or old.node in avoided:
+        if old.number not in state.recovery.in_place or old.node in avoided:
             continue
-        number = state.in_place[old.number]
+        number = state.recovery.in_place[old.number]
         if number is None and (old.node, old.slot) in state.free_slots():
-            number = state.in_place[old.number] = state.members.next_number
+            number = state.recovery.in_place[old.number] = state.members.next_number
             state.persist("note", {"about": "in_place", "worker": old.number, "successor": number})
             state.start_worker(old.node, old.slot, f"rank {rank} restarts in place")
         if number in workers and workers[number].active:
             found[rank] = workers[number]
-        elif old.alive and now_s < state.in_place_until_s:
+        elif old.alive and now_s < state.recovery.in_place_until_s:
             found[rank] = old
     return found
 
@@ -103,7 +103,7 @@ def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) ->
 def restore_failed(state: JobState, event: RestoreFailed, now_s: float) -> None:
     """Give the rank to another worker, or note that no worker can restore it."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or not worker.active or state.ending or state.stopping or state.finishing:
+    if worker is None or not worker.active or state.phase.is_past_training:
         return
     state.kill(event.worker, f"it cannot restore rank {event.rank}")
     _count_failure(state, worker, event.rank, event.reason[:MAX_REASON_CHARS], now_s, retry=event.retry)
@@ -138,7 +138,7 @@ def _count_failure(
     state.persist("incident_phase", incident.body())
     tries = sum(one["rank"] == rank for one in failures)
     if (not retry or tries >= state.config.start_failure_limit) and not _has_donor(state, rank):
-        state.unrestorable = reason
+        state.recovery.unrestorable = reason
 
 
 def _has_donor(state: JobState, rank: int) -> bool:
@@ -159,4 +159,4 @@ def awaits_replacement(state: JobState, worker: int, now_s: float) -> bool:
         return False
     new = set(incident.replacements.values())
     in_time = now_s < incident.announced_s + state.config.setup_timeout_s
-    return in_time and worker not in new and not new <= state.resumed
+    return in_time and worker not in new and not new <= state.progress.resumed

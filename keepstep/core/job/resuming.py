@@ -56,12 +56,12 @@ def candidates_are_known(state: JobState, now_s: float) -> bool:
 
 def search_deadlines(state: JobState) -> list[float | None]:
     search = state.checkpoints.search
-    return [] if search is None or state.stopping or state.ending else [search.until_s, search.repeat_s]
+    return [] if search is None or state.phase.is_exiting else [search.until_s, search.repeat_s]
 
 
 def checkpoints_found(state: JobState, event: CheckpointsFound, now_s: float) -> None:
     checkpoints = state.checkpoints
-    if checkpoints.search is None or event.serial != checkpoints.search.serial or state.stopping:
+    if checkpoints.search is None or event.serial != checkpoints.search.serial or state.lifecycle.stopping:
         return
     checkpoints.search, checkpoints.abandons = None, False
     if event.error:

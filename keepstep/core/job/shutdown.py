@@ -20,7 +20,8 @@ from keepstep.core.job.startup import restart_all_ranks, try_another_size
 from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.state.incident import SCRIPT_ERROR
-from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_USAGE
 
@@ -29,13 +30,13 @@ FINISH_HINT = " (pass that work to run.finish(), so that a replacement can redo 
 
 
 def advance_shutdown(state: JobState, now_s: float) -> None:
-    if (stopping := state.stopping) is not None:
+    if (stopping := state.lifecycle.stopping) is not None:
         if now_s >= stopping.until_s or not state.members.alive():
             state.end(stopping.exit_code, stopping.reason, now_s, by=stopping.by, signal=stopping.signal)
         else:
             _release_survivors(state)
         return
-    ending = state.ending
+    ending = state.lifecycle.ending
     assert ending is not None
     awaited = state.members.workers.get(ending.awaits) if ending.awaits is not None else None
     if awaited is not None and not awaited.alive:
@@ -47,16 +48,17 @@ def advance_shutdown(state: JobState, now_s: float) -> None:
 
 def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: float) -> None:
     """End the job for a script's error. In transparent mode --max-restarts covers that too, as in torchrun."""
-    if state.is_trying_size and not state.finishing:
-        state.ending = None
+    if state.is_trying_size and not state.lifecycle.finishing:
+        state.lifecycle.cancel_ending()
         try_another_size(state, ending.reason, now_s)
         return
-    training = not state.restarting and not state.finishing
+    training = not state.lifecycle.restarting and not state.lifecycle.finishing
     requested = state.transparent and not state.config.default_restart_budget
     if not (requested and training and may_restart_all(state, now_s)):
         end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
         return
-    state.ending, state.last_exit_code = None, code
+    state.lifecycle.cancel_ending()
+    state.recovery.last_exit_code = code
     if state.incident is None:
         incident = state.open_incident("death", ending.reason, now_s, None, None)
         incident.evidence[SCRIPT_ERROR] = ending.by == "script"
@@ -66,7 +68,7 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
 
 def _release_survivors(state: JobState) -> None:
     """A stopping job replaces no rank: once one has exited, the others must not wait for it until SIGKILL."""
-    if state.newest is None or state.restarting:
+    if state.newest is None or state.lifecycle.restarting:
         return
     ranks = [state.members.workers[number] for number in state.newest.ranks]
     survivors = tuple(worker.number for worker in ranks if worker.alive and not worker.released)
@@ -78,44 +80,47 @@ def _other_ranks_settled(state: JobState) -> bool:
     """Return whether, after one rank exited, the others have all exited or one has continued and failed."""
     assert state.newest is not None
     workers = state.members.workers
-    return state.failure_report is not None or not any(workers[number].alive for number in state.newest.ranks)
+    return state.recovery.failure_report is not None or not any(
+        workers[number].alive for number in state.newest.ranks
+    )
 
 
 def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
     """Begin shutdown when the first worker finishes, which proves that every rank holds the last step."""
     assert state.newest is not None
-    state.finishing, state.final_step = True, event.step
+    state.lifecycle.begin_finishing()
+    state.finish.final_step = event.step
     if state.incident is not None and event.generation is not None and event.generation < state.newest.number:
         # Recovery is impossible, because workers that left the loop in an older generation do not return.
         for victim in state.incident.victims:
-            state.cut_short.setdefault(victim.rank, victim.worker)
-    cut_short = {str(rank): worker for rank, worker in state.cut_short.items()}
+            state.finish.cut_short.setdefault(victim.rank, victim.worker)
+    cut_short = {str(rank): worker for rank, worker in state.finish.cut_short.items()}
     state.persist("note", {"about": "finished", "step": event.step, "cut_short": cut_short})
     state.log(f"all {event.step or ''} steps are finished".replace("  ", " "))
     idle = [w.number for w in state.members.active() if w.number not in state.newest.members]
     others = [number for number in state.newest.members if number != event.worker]
-    blocked = others if state.incident is not None or state.failure_report is not None else []
+    blocked = others if state.incident is not None or state.recovery.failure_report is not None else []
     leaving = tuple(sorted([*idle, *(n for n in blocked if state.members.workers[n].active)]))
     if leaving:
         state.release(leaving)
-    state.close_incident(now_s, "after_training" if state.cut_short else None)
+    state.close_incident(now_s, "after_training" if state.finish.cut_short else None)
 
 
 def _release_late(state: JobState, rank_workers: Sequence[Worker], now_s: float) -> None:
     """Release workers that are still in the final commit barrier, where they may wait for exited peers."""
     late = [w for w in rank_workers if w.active and not w.finished and not w.released]
     if not late:
-        state.release_at_s = None
-    elif state.release_at_s is None:
-        state.release_at_s = now_s + state.config.finish_grace_s
-    elif now_s >= state.release_at_s:
-        state.release_at_s = None
+        state.finish.release_at_s = None
+    elif state.finish.release_at_s is None:
+        state.finish.release_at_s = now_s + state.config.finish_grace_s
+    elif now_s >= state.finish.release_at_s:
+        state.finish.release_at_s = None
         state.release(tuple(sorted(worker.number for worker in late)))
 
 
 def all_exited_cleanly(state: JobState) -> bool:
     """Return whether every member exited with status 0, even if none reported finishing."""
-    if state.restarting or state.newest is None:
+    if state.lifecycle.restarting or state.newest is None:
         return False
     workers = state.members.workers
     return all(not workers[number].alive and workers[number].status == 0 for number in state.newest.ranks)
@@ -128,21 +133,24 @@ def _final_ranks(state: JobState) -> Sequence[int]:
 
 def advance_finish(state: JobState, now_s: float) -> None:
     rank_workers = [state.members.workers[number] for number in _final_ranks(state)]
-    all_workers = [*rank_workers, *(state.members.workers[number] for number in state.cut_short.values())]
+    all_workers = [
+        *rank_workers,
+        *(state.members.workers[number] for number in state.finish.cut_short.values()),
+    ]
     if any(worker.alive for worker in all_workers):
         _release_late(state, rank_workers, now_s)
         return
-    state.release_at_s = None
+    state.finish.release_at_s = None
     if any(worker.status is None for worker in all_workers):
         # Wait for the agent to report the exit status.
-        if state.status_until_s is None:
-            state.status_until_s = now_s + state.config.exit_wait_s
-        if now_s < state.status_until_s:
+        if state.finish.status_until_s is None:
+            state.finish.status_until_s = now_s + state.config.exit_wait_s
+        if now_s < state.finish.status_until_s:
             return
     if is_committing(state):
-        state.status_until_s = None
+        state.finish.status_until_s = None
         return
-    if state.final_step and (mismatch := diagnose_truncation(rank_workers, state.final_step)):
+    if state.finish.final_step and (mismatch := diagnose_truncation(rank_workers, state.finish.final_step)):
         state.end(EXIT_USAGE, mismatch, now_s, by="usage")
         return
     ends = [_rank_exit(state, rank) for rank in range(len(rank_workers))]
@@ -155,7 +163,7 @@ def advance_finish(state: JobState, now_s: float) -> None:
         return
     failures = "; ".join(end.text for end in failed)
     hint = FINISH_HINT if any(end.needs_finish_hint for end in failed) else ""
-    reason = f"training is complete, all {state.final_step or ''} steps are committed on every rank, but {failures}{hint}"
+    reason = f"training is complete, all {state.finish.final_step or ''} steps are committed on every rank, but {failures}{hint}"
     state.end(failed[0].exit_code, reason.replace("  ", " "), now_s)
 
 
@@ -174,7 +182,7 @@ def _rank_exit(state: JobState, rank: int) -> _RankExit:
     If a worker died before leaving the final commit barrier, only rank 0 is assumed to have had work left.
     For other ranks, only a death inside that code counts as a failure.
     """
-    worker = state.members.workers[state.cut_short.get(rank, _final_ranks(state)[rank])]
+    worker = state.members.workers[state.finish.cut_short.get(rank, _final_ranks(state)[rank])]
     code = exit_code_of(worker.status)
     if not code:
         return _RankExit()
@@ -199,9 +207,9 @@ def _rank_exit(state: JobState, rank: int) -> _RankExit:
 def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     """End the job for a script error, or treat a hardware error as the worker's death."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or state.ending or state.stopping or worker.stage is WorkerStage.EXITED:
+    if worker is None or state.phase.is_exiting or worker.stage is WorkerStage.EXITED:
         return
-    if state.restarting and not worker.active:
+    if state.lifecycle.restarting and not worker.active:
         return  # it is being killed for the restart, and so are its peers
     if is_warming_up(state, event.worker) and not event.hardware:
         return  # its exit counts as a failed warm-up
@@ -210,9 +218,9 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     worker.step = max(worker.step, event.step)
     advance_published(state, event.worker, event.published)
     if state.is_member(event.worker):
-        if event.hardware and state.config.observe and not state.finishing:
+        if event.hardware and state.config.observe and not state.lifecycle.finishing:
             observe_hardware(state, worker, event.summary, now_s)
-        elif event.hardware and not state.finishing:
+        elif event.hardware and not state.lifecycle.finishing:
             if worker.active:
                 first_line = event.summary.partition("\n")[0]  # PyTorch adds the same advice to each
                 text = f"failed with a hardware error ({first_line})"
@@ -220,7 +228,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
                 member_lost(state, worker, "hardware", text, now_s, None, event.summary)
                 state.kill(event.worker, event.summary)
             return
-    elif state.generations and not state.restarting:
+    elif state.generations and not state.lifecycle.restarting:
         state.log(f"{name} failed during warm-up; replacing it, no rank is affected", "warning")
         state.kill(event.worker, event.summary)
         return
@@ -228,22 +236,24 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
     reason = f"{culprit} failed in {name}{where}: {event.summary}"
     until_s = now_s + (state.config.exit_wait_s if event.exits else 0.0)
-    state.ending = PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
+    state.lifecycle.begin_ending(
+        PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
+    )
 
 
 def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
     """End the job for a usage error in a rank. In a spare, kill only that spare."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or state.ending or state.stopping or is_warming_up(state, event.worker):
+    if worker is None or state.phase.is_exiting or is_warming_up(state, event.worker):
         return
     if event.worker < (state.resize.first_worker or 0):
         return  # it is being killed, and says nothing about the new size
-    if state.is_member(event.worker) or not state.generations or state.restarting:
+    if state.is_member(event.worker) or not state.generations or state.lifecycle.restarting:
         state.end_or_resize(EXIT_USAGE, event.message, now_s, by="usage")
     elif worker.active:
         state.log(f"{state.name(event.worker)}: {event.message}", "warning")
         if worker.stage is WorkerStage.STARTING:
-            state.start_failures += 1
+            state.restarts.start_failures += 1
         elif worker.stage is WorkerStage.IDLE:
             hot_spare_warmup_failed(state)
         state.kill(event.worker, event.message)
@@ -255,10 +265,10 @@ def script_ended(state: JobState, event: ScriptEnded, now_s: float) -> None:
     Its connections close before it exits, so failure reports from its peers also wait for that status.
     """
     worker = state.members.workers.get(event.worker)
-    if worker is None or not worker.active or not state.is_member(event.worker) or state.finishing:
+    if worker is None or not worker.active or not state.is_member(event.worker) or state.lifecycle.finishing:
         return
     worker.step = max(worker.step, event.step)
     advance_published(state, event.worker, event.published)
-    state.announced_exits[event.worker] = event.refusal
-    if state.failure_report is not None:
-        state.failure_report.until_s = now_s + state.config.exit_wait_s
+    state.recovery.announced_exits[event.worker] = event.refusal
+    if state.recovery.failure_report is not None:
+        state.recovery.failure_report.until_s = now_s + state.config.exit_wait_s

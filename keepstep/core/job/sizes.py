@@ -12,7 +12,7 @@ from keepstep.core.types import Generation
 def _usable_slots(state: JobState) -> list[int]:
     """Return for each usable node how many of its slots could run a rank after a restart."""
     slots = state.members.slots.copy()
-    for node in (*state.suspected, *state.moves.draining):
+    for node in (*state.node_health.suspected, *state.moves.draining):
         slots.pop(node, None)
     for node, slot in state.members.quarantined:
         if node in slots and slot < state.members.slots[node]:
@@ -35,7 +35,11 @@ def largest_size(state: JobState) -> int:
 
 def smaller_size(state: JobState) -> int:
     """Return the size to shrink to, or 0 if the job has room for its ranks or may not shrink."""
-    if not state.config.min_nodes or state.absent or sum(_usable_slots(state)) >= state.config.world_size:
+    if (
+        not state.config.min_nodes
+        or state.node_health.absent
+        or sum(_usable_slots(state)) >= state.config.world_size
+    ):
         return 0
     return largest_size(state)
 

@@ -18,16 +18,16 @@ from keepstep.core.state.nodes import AgentConnectionState, NodeState
 
 def job_phase(state: JobState) -> str:
     """Return "setup", "running", "migrating", "recovering", "waiting", "finished" or "failed"."""
-    if state.over is not None:
-        return "finished" if state.over.exit_code == 0 else "failed"
-    if state.finishing:
+    if state.lifecycle.over is not None:
+        return "finished" if state.lifecycle.over.exit_code == 0 else "failed"
+    if state.lifecycle.finishing:
         return "finished"
     if state.waiting is not None and state.waiting.until_s is not None:
         return "waiting"
     if state.incident is not None:
         moving = state.incident.cause == "migration" and not state.incident.victims
         return "migrating" if moving else "recovering"
-    return "running" if state.setup_over else "setup"
+    return "running" if state.progress.setup_over else "setup"
 
 
 def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
     With more than `most` ranks, only notable ones are listed (see `_notable_ranks`), because listing thousands blocks
     the controller.
     """
-    newest = None if state.restarting else state.newest
+    newest = None if state.lifecycle.restarting else state.newest
     members = state.members
     protection_status = protection(state)
     rank_workers = newest.ranks if newest else ()
@@ -45,7 +45,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
     ranks = [
         {
             "rank": rank,
-            **_worker(members.workers.get(rank_workers[rank]), rank_workers[rank], state.final_step),
+            **_worker(members.workers.get(rank_workers[rank]), rank_workers[rank], state.finish.final_step),
         }
         for rank in shown
     ]
@@ -57,7 +57,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "world_size": state.config.world_size,
         "size_range": state.config.size_range(),
         "generation": newest.number if newest else None,
-        "published": state.published,
+        "published": state.progress.published,
         "ranks": ranks,
         "ranks_not_shown": len(rank_workers) - len(ranks),
         "ranks_playing": members.count_running(rank_workers),
@@ -81,8 +81,8 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "draining": dict(state.moves.draining),
         "verdicts": list(state.policy.verdicts.values()),
         "kept_out": [{"node": node, "slot": slot} for node, slot in sorted(state.members.quarantined)],
-        "exit_code": state.over.exit_code if state.over else None,
-        "reason": state.over.reason if state.over else "",
+        "exit_code": state.lifecycle.over.exit_code if state.lifecycle.over else None,
+        "reason": state.lifecycle.over.reason if state.lifecycle.over else "",
         "ledger_lost": state.ledger_lost,
         "unkept_ranks": ranks_without_backup(state),
         "mirrors": _mirrors(state),

@@ -39,6 +39,7 @@ from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.incident import RESIZE
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT, MODEL_AWARE
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
 
 MAX_LISTED_SLOTS = 3
@@ -59,12 +60,12 @@ def restart_all_ranks(
         why = f"the job has already been restarted {used} times (max restarts {limit})"
         if needs_explicit_limit(state):
             why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
-        state.end_or_resize(state.last_exit_code or 1, f"{reason}; {why}", now_s)
+        state.end_or_resize(state.recovery.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
     if counted:  # with checkpoints, only a job that gets past this step counts as healthy again
-        state.restarts.note(state.published if state.config.checkpoints else 0, now_s)
+        state.restarts.note(state.progress.published if state.config.checkpoints else 0, now_s)
     if state.transparent:
-        state.start_failures = 0  # those of spares may be due to the sandbox
+        state.restarts.start_failures = 0  # those of spares may be due to the sandbox
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
@@ -76,8 +77,10 @@ def restart_all_ranks(
 def discard_ranks(state: JobState, reason: str, now_s: float) -> None:
     """Kill the workers that hold state. A fresh generation follows."""
     prepare_rollback(state)
-    state.restarting, state.published, state.setup_over = True, 0, False
-    state.failure_report = state.waiting = state.gather_until_s = None
+    state.lifecycle.restart()
+    state.progress.restart_from(0)
+    state.recovery.ranks_discarded()
+    state.stop_waiting()
     reclaim_all(state, "all ranks are restarting", now_s)
     for worker in state.members.active():
         # A worker that has not reached init() holds no state from before the restart. In transparent mode it
@@ -126,7 +129,8 @@ def _has_its_nodes(state: JobState, now_s: float) -> bool:
             restart_with_size(state, size, "no further node has joined", now_s)
             return True
         if size:
-            state.checkpoints.search = state.idle_until_s = None
+            state.checkpoints.search = None
+            state.members.launch.idle_until_s = None
             wait_for(state, "more nodes to join", now_s, times_out=False, skip_first_log=True)
             return False
         missing = config.min_nodes - usable_nodes(state) if is_first else 0
@@ -138,13 +142,13 @@ def _has_its_nodes(state: JobState, now_s: float) -> bool:
 
 
 def advance_startup(state: JobState, now_s: float) -> None:
-    if not state.begun or not supervise(state, now_s) or not _has_its_nodes(state, now_s):
+    if state.phase is JobPhase.NEW or not supervise(state, now_s) or not _has_its_nodes(state, now_s):
         return
     size = state.config.world_size
     if not candidates_are_known(state, now_s):
-        state.idle_until_s = None
-        if state.checkpoints.node or state.over is not None:
-            state.waiting = None
+        state.members.launch.idle_until_s = None
+        if state.checkpoints.node or state.phase is JobPhase.OVER:
+            state.stop_waiting()
         else:
             wait_for(state, "a node that can read the checkpoint directory", now_s, times_out=True)
         return
@@ -162,11 +166,13 @@ def advance_startup(state: JobState, now_s: float) -> None:
     if runs_unprotected(state):
         supervise(state, now_s)
         return
-    leaving = [job for (node, _), job in state.fill.by_slot.items() if node not in state.suspected]
+    leaving = [
+        job for (node, _), job in state.fill.by_slot.items() if node not in state.node_health.suspected
+    ]
     if leaving:  # repeated, in case an earlier controller exited before sending it
         reclaim_all(state, "all ranks are restarting", now_s)
     if not leaving and state.members.idle_count() >= size and len(spares := state.spares()) >= size:
-        state.waiting = None
+        state.stop_waiting()
         chosen = _first_in_slot_order(state, spares, now_s)
         if chosen:
             numbers = [worker.number for worker in chosen]
@@ -185,9 +191,9 @@ def advance_startup(state: JobState, now_s: float) -> None:
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")
             if state.transparent:
-                state.refill_at_s = now_s
+                state.spare_pool.refill_at_s = now_s
         return
-    state.idle_until_s = None
+    state.members.launch.idle_until_s = None
     alive = state.members.alive_count()
     active = state.members.waiting_count()
     what = f"{size - state.members.idle_count()} of {size} workers to reach {init_call(state)}"
@@ -203,7 +209,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
     elif leaving:
         what = describe_evictions(leaving)
     elif state.members.launch.notice_at_s is None and before_init(state):
-        state.waiting = None  # already reported, and it may last for the whole job
+        state.stop_waiting()  # already reported, and it may last for the whole job
         return
     ending = bool(alive) and active < size and alive >= size
     wait_for(state, what, now_s, times_out=active < size and not ending, skip_first_log=True)
@@ -229,10 +235,12 @@ def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float
     preferred = in_rank_order(state, living)
     if all(worker.stage is WorkerStage.IDLE for worker in preferred):
         return preferred
-    if state.idle_until_s is None:
-        state.idle_until_s = now_s + state.config.idle_grace_s
-    if now_s < state.idle_until_s:
+    if state.members.launch.idle_until_s is None:
+        state.members.launch.idle_until_s = now_s + state.config.idle_grace_s
+    if now_s < state.members.launch.idle_until_s:
         return []
-    state.idle_until_s = now_s + max(state.config.idle_grace_s, 1.0)  # in case they are too few
+    state.members.launch.idle_until_s = now_s + max(
+        state.config.idle_grace_s, 1.0
+    )  # in case they are too few
     # A spare that waits before init() is no further than a rank that is still preparing its data.
     return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

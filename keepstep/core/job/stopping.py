@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import signal
+from dataclasses import replace
 
 from keepstep.core.events import StopRequested
-from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import PendingExit
 from keepstep.exit_codes import EXIT_USAGE
 
 STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
@@ -13,19 +15,19 @@ STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
 
 def stop_workers(state: JobState, event: StopRequested, now_s: float, outcome: str = "") -> None:
     """Forward the signal, or escalate an earlier stop. `outcome` describes the save that preceded it."""
-    if state.stopping is not None and not event.hard:
+    stop = state.lifecycle.stopping
+    if stop is not None and not event.hard:
         return
     grace_s = 0.0 if event.hard else state.config.stop_grace_s
     until_s = now_s + grace_s + state.config.exit_wait_s
-    if state.stopping is not None:
-        state.stopping.until_s = until_s
+    if stop is not None:
+        stop = replace(stop, until_s=until_s)
     elif event.refusal:
-        state.stopping = PendingExit(exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage")
+        stop = PendingExit(exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage")
     else:
         code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
         reason += f"; {outcome}" if outcome else ""
-        state.stopping = PendingExit(
-            exit_code=code, reason=reason, until_s=until_s, by="stop", signal=event.signal
-        )
+        stop = PendingExit(exit_code=code, reason=reason, until_s=until_s, by="stop", signal=event.signal)
+    state.lifecycle.begin_stopping(stop)
     for worker in state.members.alive():
-        state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")
+        state.kill(worker.number, stop.reason, grace_s, event.signal or "SIGTERM")

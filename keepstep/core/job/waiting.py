@@ -59,5 +59,5 @@ def waiting_deadlines(state: JobState) -> list[float | None]:
 
 def refill_later(state: JobState, now_s: float) -> None:
     """Schedule starting new spares, which happens only after training has resumed."""
-    if state.refill_at_s is None:
-        state.refill_at_s = now_s + state.config.refill_delay_s
+    if state.spare_pool.refill_at_s is None:
+        state.spare_pool.refill_at_s = now_s + state.config.refill_delay_s

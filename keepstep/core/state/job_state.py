@@ -25,8 +25,6 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
-from keepstep.core.replicas.comparison import ComparisonState
-from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory
 from keepstep.core.state.backfill import BackfillQueue
@@ -36,45 +34,20 @@ from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
+from keepstep.core.state.lifecycle import FinishState, JobPhase, Lifecycle, PendingExit
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.mirrors import Mirrors
 from keepstep.core.state.node_groups import NodeGroups
-from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeState
+from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeHealth, NodeState
 from keepstep.core.state.preemptions import Preemptions
+from keepstep.core.state.protection import ProtectionState
+from keepstep.core.state.recovery import RecoveryState, Restarts, TrainingProgress
 from keepstep.core.state.resizing import ResizeState
-from keepstep.core.state.spares import BandwidthResults, SpareTest
+from keepstep.core.state.spares import SparePool
 from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_UNPROTECTED
-
-# An hour keeps restart overhead small, and the step count shows that the time was spent training.
-HEALTHY_S = 3600.0
-HEALTHY_STEPS = 100
-
-
-@dataclass(slots=True, kw_only=True)
-class Restarts:
-    """Restart counts: `total` over the job's lifetime, and `counted` toward `max_restarts`.
-
-    `last_s` and `last_step` are the time and the published steps at the most recent restart.
-    """
-
-    total: int = 0
-    counted: int = 0
-    last_s: float = 0.0
-    last_step: int = 0
-    last_recovery: int | None = None  # the generation that the newest counted workers were started for
-
-    def forget(self, step: int, now_s: float) -> None:
-        """Reset the count after a long period of healthy training."""
-        if now_s >= self.last_s + HEALTHY_S and step >= self.last_step + HEALTHY_STEPS:
-            self.counted = 0
-
-    def note(self, step: int, now_s: float) -> None:
-        """Count a restart that happened with `step` steps published."""
-        self.total, self.counted = self.total + 1, self.counted + 1
-        self.last_s, self.last_step = now_s, step
 
 
 @dataclass(slots=True)
@@ -102,20 +75,6 @@ class RankIndex:
 
 
 @dataclass(slots=True, kw_only=True)
-class FailureReport:
-    """The first failure report for the newest generation, to be acted on at `until_s`.
-
-    `failed_s` is when the failure happened. It can be long before `seen_s` if the controller was down.
-    """
-
-    worker: int
-    reason: str
-    failed_s: float
-    seen_s: float
-    until_s: float
-
-
-@dataclass(slots=True, kw_only=True)
 class Waiting:
     """Something that the job is waiting for. It is logged again at `next_log_s` and times out at `until_s`."""
 
@@ -124,23 +83,6 @@ class Waiting:
     next_log_s: float
     until_s: float | None
     logged_s: float = 0.0
-
-
-@dataclass(slots=True, kw_only=True)
-class PendingExit:
-    """A pending exit with `exit_code`, no later than `until_s`.
-
-    `awaits` is the worker whose exit status becomes the job's, if any, unless it `keeps_exit_code`. For `by` and
-    `signal`, see `JobState.end`.
-    """
-
-    exit_code: int
-    reason: str
-    until_s: float
-    awaits: int | None = None
-    keeps_exit_code: bool = False
-    by: str = ""
-    signal: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -155,97 +97,80 @@ class BroadcastState:
 
 
 @dataclass(slots=True, kw_only=True)
-class JobState:
-    """Everything that the controller knows. `actions` collects the output of the current step."""
+class _QueryCache:
+    """Results of the queries of `JobState`, each paired with the key for which it was computed."""
 
+    member_ranks: tuple[Generation | None, dict[int, int]] = (None, {})
+    gone: tuple[object, list[int]] = (None, [])
+    member_nodes: tuple[object, set[str]] = (None, set())
+    spares: tuple[object, list[Worker]] = (None, [])
+    replica_sets: tuple[int, dict[str, list[int]]] = (-1, {})
+    rank_index: RankIndex = field(default_factory=RankIndex)
+
+
+@dataclass(slots=True, kw_only=True)
+class JobState:
+    """The controller's state, in parts that each belong to one feature of `keepstep.core.job`.
+
+    Any feature may read any part. To change a part of another feature, it calls a method. A new field belongs in
+    the part of its feature.
+    """
+
+    # Records that all features share. `actions` collects the output of the current step.
     config: JobConfig
+    actions: list[Action] = field(default_factory=list)
+    lifecycle: Lifecycle = field(default_factory=Lifecycle)
     members: Membership = field(default_factory=Membership)
     generations: list[Generation] = field(default_factory=list)
-    fingerprints: FingerprintHistory = field(default_factory=FingerprintHistory)
-    actions: list[Action] = field(default_factory=list)
-    begun: bool = False
-    # No generation is in effect, and all ranks must start from the top of the script.
-    restarting: bool = True
-    published: int = 0
-    # After a controller restart: `published` as recorded when the newest generation was announced.
-    published_before: int | None = None
-    setup_over: bool = False
+    all_members: set[int] = field(default_factory=set)  # members of any generation so far
     incident: Incident | None = None
     incident_count: int = 0
-    resumed: set[int] = field(default_factory=set)
-    gather_until_s: float | None = None
-    idle_until_s: float | None = None
-    failure_report: FailureReport | None = None
-    waiting: Waiting | None = None
-    refill_at_s: float | None = None
+    ledger_lost: bool = False
+
+    # Training and recovery
+    progress: TrainingProgress = field(default_factory=TrainingProgress)
+    recovery: RecoveryState = field(default_factory=RecoveryState)
     restarts: Restarts = field(default_factory=Restarts)
-    start_failures: int = 0
-    warmup_failures: int = 0  # since a spare last became hot
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
     stalls: StallHistory = field(default_factory=StallHistory)
-    same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
-    last_exit_code: int = 1
-    finishing: bool = False
-    last_plan_generation: int = -1  # the newest generation whose recovery plan is known
-    final_step: int = 0  # total number of steps; 0 while unknown
-    # Rank -> worker that died after the last step and cannot be replaced, because its peers have exited.
-    cut_short: dict[int, int] = field(default_factory=dict)
-    release_at_s: float | None = None
-    status_until_s: float | None = None
-    ending: PendingExit | None = None
-    stopping: PendingExit | None = None
-    over: EndJob | None = None
-    absent: set[str] = field(default_factory=set)  # nodes yet to rejoin a restarted controller
-    absent_until_s: float | None = None
-    ledger_lost: bool = False
-    awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
-    spare_tests: dict[int, SpareTest] = field(default_factory=dict)
-    links: BandwidthResults = field(default_factory=BandwidthResults)
-    impaired: Mapping[str, float] = field(default_factory=dict)  # node behind a bad link -> packet loss
-    broadcast: BroadcastState = field(default_factory=BroadcastState)
-    replicas: ReplicaTable = field(default_factory=lambda: ReplicaTable(0))
+    observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
+    waiting: Waiting | None = None
+    finish: FinishState = field(default_factory=FinishState)
+
+    # Nodes
     nodes: dict[str, NodeState] = field(default_factory=dict)
+    node_health: NodeHealth = field(default_factory=NodeHealth)
     peer_directory: NodeDirectory = field(default_factory=NodeDirectory)
-    checked_s: float = 0.0  # when suspect nodes were last checked
-    watch_due_s: float | None = None  # when their next check was due
-    suspected: set[str] = field(default_factory=set)
-    backup_nodes: dict[str, str] = field(default_factory=dict)  # node -> its backup node
-    second_backup_nodes: dict[str, str] = field(default_factory=dict)
+    broadcast: BroadcastState = field(default_factory=BroadcastState)
+    policy: PolicyEngine = field(init=False)
+    policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
+
+    # Copies of the ranks' state
+    protection: ProtectionState = field(init=False)
     mirrors: Mirrors = field(default_factory=Mirrors)
-    shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
-    all_members: set[int] = field(default_factory=set)  # members of any generation so far
-    _map: tuple[Generation | None, dict[int, int]] = (None, {})
-    _gone: tuple[object, list[int]] = (None, [])
-    _member_nodes: tuple[object, set[str]] = (None, set())
-    _rank_index: RankIndex = field(default_factory=RankIndex)
-    _spares: tuple[object, list[Worker]] = (None, [])
-    _replica_sets: tuple[int, dict[str, list[int]]] = (-1, {})
-    missing_backups: dict[int, str] = field(default_factory=dict)  # worker -> why it has no backup
-    self_checks: dict[int, dict[str, str]] = field(default_factory=dict)  # worker -> failed check -> reason
-    divergence: str = ""
-    comparisons: ComparisonState = field(default_factory=ComparisonState)
+    verification: Verification = field(default_factory=Verification)
+    checkpoints: CheckpointState = field(default_factory=CheckpointState)
+
+    # Scheduling
+    spare_pool: SparePool = field(default_factory=SparePool)
     moves: Migrations = field(default_factory=Migrations)
     node_groups: NodeGroups = field(default_factory=NodeGroups)
     fill: BackfillQueue = field(default_factory=BackfillQueue)  # backfill jobs
     preemptions: Preemptions = field(default_factory=Preemptions)
-    spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
-    observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
-    announced_exits: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
-    verification: Verification = field(default_factory=Verification)
-    in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
-    in_place_until_s: float = 0.0  # how long such a successor waits for a killed worker to leave the slot
-    unrestorable: str = ""  # why no worker can restore a vacant rank
-    checkpoints: CheckpointState = field(default_factory=CheckpointState)
     resize: ResizeState = field(default_factory=ResizeState)
-    policy: PolicyEngine = field(init=False)
-    policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
+
+    _cache: _QueryCache = field(default_factory=_QueryCache)
 
     def __post_init__(self) -> None:
         self.policy = PolicyEngine(self.config.policy)
-        self.replicas = ReplicaTable(self.config.world_size)
+        self.protection = ProtectionState(replicas=ReplicaTable(self.config.world_size))
 
     # ---- queries ---------------------------------------------------------------------------------
+
+    @property
+    def phase(self) -> JobPhase:
+        return self.lifecycle.phase
 
     @property
     def newest(self) -> Generation | None:
@@ -279,7 +204,10 @@ class JobState:
         """Return the most steps that a member is known to have committed, which `published` lags behind."""
         workers = self.members.workers
         return max(
-            [self.published, *(workers[number].step for number in self.member_ranks if number in workers)]
+            [
+                self.progress.published,
+                *(workers[number].step for number in self.member_ranks if number in workers),
+            ]
         )
 
     def doubt(self) -> str:
@@ -290,53 +218,53 @@ class JobState:
 
     def is_member(self, worker: int) -> bool:
         """Return whether the worker belongs to the generation in effect."""
-        return not self.restarting and worker in self.member_ranks
+        return not self.lifecycle.restarting and worker in self.member_ranks
 
     @property
     def member_ranks(self) -> dict[int, int]:
         """Map of each member of the newest generation to the rank that it runs or, as a donor, holds."""
         newest = self.newest
-        if self._map[0] is not newest:
+        if self._cache.member_ranks[0] is not newest:
             found = {} if newest is None else dict(zip(newest.ranks, count(), strict=False))
             if newest is not None:
                 retired = self.moves.retired
                 found.update({donor: rank for donor, rank in newest.donors.items() if donor not in retired})
-            self._map = (newest, found)
-        return self._map[1]
+            self._cache.member_ranks = (newest, found)
+        return self._cache.member_ranks[1]
 
     def invalidate_members(self) -> None:
         """Clear the cached membership after a donor has retired. The generation still lists it."""
-        self._map, self._gone = (None, {}), (None, [])
+        self._cache.member_ranks = (None, {})
+        self._cache.gone = (None, [])
 
     def forget_shards(self) -> None:
         """Clear the known shards and their mirrors when all ranks restart."""
         self.mirrors = Mirrors()
-        self.shards.clear()
-        self._replica_sets = (
-            -1,
-            {},
-        )  # this cache is keyed by the number of shards, which may be the same again
+        self.protection.shards.clear()
+        self.protection.replicas = ReplicaTable(self.config.world_size)
+        # This cache is keyed by the number of shards, which may be the same again.
+        self._cache.replica_sets = (-1, {})
 
     def gone(self) -> list[int]:
         """Return the members of the newest generation that have exited or are being killed."""
-        if self.restarting or self.newest is None:
+        if self.lifecycle.restarting or self.newest is None:
             return []
         key = (self.members.version, self.newest.number)
-        if self._gone[0] != key:
+        if self._cache.gone[0] != key:
             inactive = self.members.inactive_among(self.member_ranks.keys())
-            self._gone = (key, sorted(inactive, key=self.member_ranks.__getitem__))
-        return self._gone[1]
+            self._cache.gone = (key, sorted(inactive, key=self.member_ranks.__getitem__))
+        return self._cache.gone[1]
 
     def rank_of(self, worker: int) -> int | None:
         return self.member_ranks.get(worker)
 
     def spares(self) -> list[Worker]:
         """Return the idle workers that can take a rank, best first. Former members are excluded."""
-        avoided = frozenset(self.suspected | self.moves.draining.keys())
+        avoided = frozenset(self.node_health.suspected | self.moves.draining.keys())
         key = (self.members.version, len(self.generations), avoided, self.fill.version)
-        if self._spares[0] != key:
-            self._spares = (key, self._spares_among(self.members.idle()))
-        return self._spares[1]
+        if self._cache.spares[0] != key:
+            self._cache.spares = (key, self._spares_among(self.members.idle()))
+        return self._cache.spares[1]
 
     def backfill_blocked_spares(self) -> list[Worker]:
         """Return the idle workers that would be available if a backfill job were not using their slots."""
@@ -344,7 +272,7 @@ class JobState:
 
     def _spares_among(self, idle: Iterable[Worker], *, blocked: bool = False) -> list[Worker]:
         """Select the spares whose slots a backfill job does or does not use: hot before warm, then oldest first."""
-        occupied, avoided = self.fill.by_slot, self.suspected | self.moves.draining.keys()
+        occupied, avoided = self.fill.by_slot, self.node_health.suspected | self.moves.draining.keys()
         found = [
             one
             for one in idle
@@ -360,27 +288,29 @@ class JobState:
 
     def suspects(self) -> list[NodeState]:
         """Return the nodes whose agents are disconnected or missing heartbeats."""
-        return [self.nodes[name] for name in sorted(self.suspected)]
+        return [self.nodes[name] for name in sorted(self.node_health.suspected)]
 
     def free_slots(self) -> list[tuple[str, int]]:
         """Return the slots on which a worker can start, excluding suspect and draining nodes."""
-        free, avoided = self.members.free_slots(), self.suspected | self.moves.draining.keys()
+        free, avoided = self.members.free_slots(), self.node_health.suspected | self.moves.draining.keys()
         return [slot for slot in free if slot[0] not in avoided] if avoided else free
 
     def impairment(self, node: str) -> tuple[bool, float]:
         """Return a sort key that puts nodes with a healthy network first, and then those that lose least."""
-        return node in self.impaired, self.impaired.get(node, 0.0)
+        return node in self.node_health.impaired, self.node_health.impaired.get(node, 0.0)
 
     def healthiest_first(self, slots: list[tuple[str, int]], now_s: float) -> list[tuple[str, int]]:
         """Move the slots behind a bad link to the end, and before them those on which workers keep failing."""
         if self.node_groups.avoided_until_s:
             slots = sorted(slots, key=lambda slot: self.node_groups.avoids(slot, now_s))
-        return sorted(slots, key=lambda slot: self.impairment(slot[0])) if self.impaired else slots
+        return (
+            sorted(slots, key=lambda slot: self.impairment(slot[0])) if self.node_health.impaired else slots
+        )
 
     def link(self, node: NodeState, link: AgentConnectionState) -> None:
         """Set the connection state of a node's agent."""
         node.link = link
-        (self.suspected.add if node.suspect else self.suspected.discard)(node.name)
+        (self.node_health.suspected.add if node.suspect else self.node_health.suspected.discard)(node.name)
         self.peer_directory.changed(node)
 
     def has_workers(self, node: str) -> bool:
@@ -395,11 +325,11 @@ class JobState:
         newest, retired, workers = self.newest, self.moves.retired, self.members.workers
         if newest is None:
             return set()
-        if self._member_nodes[0] != (key := (newest.number, len(retired))):
+        if self._cache.member_nodes[0] != (key := (newest.number, len(retired))):
             donors = [workers.get(donor) for donor in newest.donors if donor not in retired]
-            nodes = self._rank_index.nodes_of(newest.ranks, workers)
-            self._member_nodes = (key, nodes.union(donor.node for donor in donors if donor is not None))
-        return self._member_nodes[1]
+            nodes = self._cache.rank_index.nodes_of(newest.ranks, workers)
+            self._cache.member_nodes = (key, nodes.union(donor.node for donor in donors if donor is not None))
+        return self._cache.member_nodes[1]
 
     def node_of_rank(self, rank: int) -> str:
         """Return the node that runs a rank, or "" if the rank is vacant."""
@@ -409,17 +339,17 @@ class JobState:
 
     def replicas_of(self, rank: int) -> list[int]:
         """Return the other ranks that are known to hold the same shard."""
-        shard = self.shards.get(rank)
+        shard = self.protection.shards.get(rank)
         return [] if shard is None else [one for one in self.ranks_with_shard(shard) if one != rank]
 
     def ranks_with_shard(self, shard: str) -> list[int]:
         """Return the replica set of a known shard."""
-        if self._replica_sets[0] != len(self.shards):
+        if self._cache.replica_sets[0] != len(self.protection.shards):
             groups: dict[str, list[int]] = {}
-            for one, identity in sorted(self.shards.items()):
+            for one, identity in sorted(self.protection.shards.items()):
                 groups.setdefault(identity, []).append(one)
-            self._replica_sets = (len(self.shards), groups)
-        return self._replica_sets[1][shard]
+            self._cache.replica_sets = (len(self.protection.shards), groups)
+        return self._cache.replica_sets[1][shard]
 
     def name(self, worker: int) -> str:
         """Format a worker for messages: "rank 2: worker 7" or "spare worker 9"."""
@@ -434,11 +364,27 @@ class JobState:
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
         self.actions.append(Persist(kind=kind, body=body))
 
+    def add_generation(self, generation: Generation) -> None:
+        """Put a new or a restored generation into effect. A fresh one voids what is known of earlier ranks."""
+        self.generations.append(generation)
+        self.node_groups.generation_started(fresh=generation.fresh)
+        if generation.fresh:
+            self.lifecycle.start_running()
+            self.progress.restart_from(generation.start_step)
+            self.forget_shards()
+            self.protection.forget_comparisons()
+            self.failed_generations = FailedGenerations()
+            self.verification = self.verification.after_restart()
+
+    def stop_waiting(self) -> None:
+        self.waiting = None
+
     def end_setup(self) -> None:
         """Replace lost ranks from now on, instead of restarting all. A restarted controller must know that."""
         assert self.newest is not None
-        if not self.setup_over:
-            self.setup_over, self.resize.trained_size = True, self.config.world_size
+        if not self.progress.setup_over:
+            self.progress.setup_over = True
+            self.resize.trained_size = self.config.world_size
             self.persist("note", {"about": "setup_over", "generation": self.newest.number})
 
     def set_world_size(self, size: int) -> None:
@@ -446,13 +392,12 @@ class JobState:
         self.config = replace(self.config, world_size=size)
         self.resize.first_worker = self.members.next_number
         self.resize.short_since_s = self.resize.larger = self.resize.save = None
-        self.replicas = ReplicaTable(size)
         self.forget_shards()
         self.verification.unrestorable, self.verification.cached = {}, {}
         self.members.launch.ranks, self.moves.by_rank, self.moves.pending = {}, {}, False
         self.members.launch.restart_count += bool(self.generations)
-        self.start_failures = 0
-        self.same_failures.clear()
+        self.restarts.start_failures = 0
+        self.recovery.same_failures.clear()
 
     def note_checkpoint(self, event: str, **facts: Any) -> None:
         """Persist and count a save, a resume or a rollback."""
@@ -496,7 +441,7 @@ class JobState:
             return ""
         if not self.transparent or (worker in launch.ranks and not self.checkpoints.found):
             return "rank"
-        return "restart" if self.restarting else "spare"
+        return "restart" if self.lifecycle.restarting else "spare"
 
     def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
         worker = self.members.workers[number]
@@ -511,13 +456,13 @@ class JobState:
 
     def warm_up_spares(self) -> None:
         """Tell the spares to warm up that have not been told yet."""
-        if not self.spares_stay_warm and (idle := self.members.not_warming()):
+        if not self.spare_pool.stays_warm and (idle := self.members.not_warming()):
             for worker in self._spares_among(idle):
                 self.stand_by(worker)
 
     def stand_by(self, worker: Worker) -> None:
         """Tell an idle spare to warm up, as a rank other than 0 if there is one."""
-        if worker.warm_up_requested or self.spares_stay_warm:
+        if worker.warm_up_requested or self.spare_pool.stays_warm:
             return
         self.members.set_warm_up_requested(worker, True)
         others = max(1, self.config.world_size - 1)
@@ -571,8 +516,12 @@ class JobState:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
-            finished = self.finishing and not self.stopping  # a script may end normally on a stop signal
-            steps, how = (self.final_step, "finished") if finished else (self.committed_steps(), "ended")
+            finished = (
+                self.lifecycle.finishing and not self.lifecycle.stopping
+            )  # a script may end normally on a stop signal
+            steps, how = (
+                (self.finish.final_step, "finished") if finished else (self.committed_steps(), "ended")
+            )
             # Libraries such as Hydra turn every exception into exit code 1.
             ended_by = by if by == "stop" or (by == "exit" and exit_code != 1) else None
             progress = checkpoints.progress(self.config.job, steps, how, now_s, ended_by)
@@ -582,8 +531,8 @@ class JobState:
         """Like `end`, for a failure that a new world size may have caused. `job.shutdown` then tries another."""
         if not self.is_trying_size:
             self.end(exit_code, reason, now_s, by=by)
-        elif self.ending is None:
-            self.ending = PendingExit(exit_code=exit_code, reason=reason, until_s=now_s, by=by)
+        elif self.lifecycle.ending is None:
+            self.lifecycle.begin_ending(PendingExit(exit_code=exit_code, reason=reason, until_s=now_s, by=by))
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "", signal: str = "") -> None:
         """End the job immediately.
@@ -591,10 +540,10 @@ class JobState:
         `by` is "script" (script error), "exit" (an exit code without other evidence), "usage" (usage error), "stop"
         or "keepstep". `signal` names what requested a stop.
         """
-        if self.over is not None:
+        if self.lifecycle.over is not None:
             return
-        self.close_incident(now_s, None if self.finishing else "unresolved")
-        steps = max(self.published, self.final_step)
+        self.close_incident(now_s, None if self.lifecycle.finishing else "unresolved")
+        steps = max(self.progress.published, self.finish.final_step)
         self.record_end(exit_code, by, now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step
         if exit_code == 0 and self.config.require_protection and unprotected:
@@ -603,5 +552,9 @@ class JobState:
         body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
         self.persist("end", body | ({"signal": signal} if signal else {}))
         self.log(reason, "info" if exit_code == 0 or signal == API_STOP else "error")
-        self.over = EndJob(exit_code=exit_code, reason=reason)
-        self.actions.append(self.over)
+        self.conclude(EndJob(exit_code=exit_code, reason=reason))
+
+    def conclude(self, result: EndJob) -> None:
+        """Carry out an end that the ledger has recorded."""
+        self.lifecycle.end(result)
+        self.actions.append(result)

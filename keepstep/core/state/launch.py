@@ -55,5 +55,6 @@ class LaunchState:
     runs_only_script: bool = False
     exited_without_init: bool = False
     protect_by_s: float | None = None
+    idle_until_s: float | None = None  # how long the start waits for workers that are not idle yet
     notice_at_s: float | None = None
     relaunching: bool = False

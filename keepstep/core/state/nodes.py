@@ -161,3 +161,23 @@ class NodeDirectory:
         if self._snapshot is None:
             self._snapshot = self._peers.copy()
         return self._snapshot
+
+
+@dataclass(slots=True, kw_only=True)
+class NodeHealth:
+    """The nodes that the controller cannot rely on.
+
+    Attributes:
+        absent: The nodes that have yet to rejoin a restarted controller, which waits until `absent_until_s`.
+        suspected: The nodes whose agents are disconnected or missing heartbeats.
+        checked_s: When the suspected nodes were last checked.
+        watch_due_s: When their next check was due.
+        impaired: By node behind a bad link, its packet loss.
+    """
+
+    absent: set[str] = field(default_factory=set)
+    absent_until_s: float | None = None
+    suspected: set[str] = field(default_factory=set)
+    checked_s: float = 0.0
+    watch_due_s: float | None = None
+    impaired: Mapping[str, float] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Results of spare self-tests and bandwidth measurements."""
+"""The state of the spares: their replenishment, self-tests and bandwidth measurements."""
 
 from __future__ import annotations
 
@@ -33,3 +33,21 @@ class BandwidthResults:
         self.slow.pop(node, None)
         self.due_s.pop(node, None)
         self.good.discard(node)
+
+
+@dataclass(slots=True, kw_only=True)
+class SparePool:
+    """The state for replenishing and testing spares. `JobState.spares` lists the workers.
+
+    Attributes:
+        refill_at_s: When to start the spares that are missing.
+        warmup_failures: The failed warm-ups since a spare last became hot.
+        stays_warm: Whether spares no longer become hot, because they use too much memory or keep failing.
+        tests: By worker, the state of its self-test.
+    """
+
+    refill_at_s: float | None = None
+    warmup_failures: int = 0
+    stays_warm: bool = False
+    tests: dict[int, SpareTest] = field(default_factory=dict)
+    links: BandwidthResults = field(default_factory=BandwidthResults)

@@ -55,7 +55,14 @@ class ChoiceState:
         stages = [worker.stage for worker in job.members.workers.values()]
         checkpoints = job.checkpoints
         choice = (checkpoints.choice, sorted(checkpoints.own_checks), checkpoints.loading, checkpoints.found)
-        controller = (choice, checkpoints.started, job.generations, job.restarting, job.over, stages)
+        controller = (
+            choice,
+            checkpoints.started,
+            job.generations,
+            job.lifecycle.restarting,
+            job.lifecycle.over,
+            stages,
+        )
         agent = (self.unsent, self.sent, self.listing is None)
         return hash(repr((controller, agent, len(self.ledger), self.crashes, self.restarts)))
 
@@ -158,8 +165,8 @@ class ChoiceModel:
 
     def violation(self, state: ChoiceState) -> str:
         job = state.machine.state
-        if job.over is not None:
-            return f"the job ends: {job.over.reason}"
+        if job.lifecycle.over is not None:
+            return f"the job ends: {job.lifecycle.over.reason}"
         if self.is_goal(state) and bool(job.newest.checkpoint) == self.world.uses_own:
             return "the job starts from the wrong state"
         if sum(entry.body.get("event") == "chosen" for entry in state.ledger) > 1:

@@ -23,7 +23,9 @@ class Controllers:
         if world.is_elastic:
             job = ElasticJob(size - 1, size + 1, joined=0, resize_wait_s=0.0, **config)
             job.state.set_world_size(size)
-            job.state.absent = {f"node{node}" for node in range(size)}  # or it would start on the first
+            job.state.node_health.absent = {
+                f"node{node}" for node in range(size)
+            }  # or it would start on the first
             for node in range(size):
                 job.join(node)
         else:
@@ -55,8 +57,13 @@ def _relevant(state: JobState) -> str:
             state.generations,
             (state.resize, sorted(state.members.slots)),
             [worker.stage for worker in state.members.workers.values()],
-            (state.failure_report is None, state.incident is None, sorted(state.resumed)),
+            (state.recovery.failure_report is None, state.incident is None, sorted(state.progress.resumed)),
             (moves.pending, moves.by_rank, moves.retired),
-            (state.restarting, state.stopping, state.ending, state.over),
+            (
+                state.lifecycle.restarting,
+                state.lifecycle.stopping,
+                state.lifecycle.ending,
+                state.lifecycle.over,
+            ),
         )
     )

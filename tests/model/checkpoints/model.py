@@ -50,7 +50,7 @@ class SaveModel(Model):
     # ---- moves ----------------------------------------------------------------------------------
 
     def moves(self, state: SaveState) -> Iterator[Move]:
-        if state.job.state.stopping or state.job.state.restarting:
+        if state.job.state.lifecycle.stopping or state.job.state.lifecycle.restarting:
             return
         moves = list(super().moves(state))
         yield from moves
@@ -212,7 +212,7 @@ class SaveModel(Model):
             pending = control.decode(state.ledger[machine.generation.number].gates[machine.step_count])
         self.take(state, x, BarrierPassed(pending=pending))
         self.finish_update(state, x)
-        if state.job.state.incident is not None and x not in state.job.state.resumed:
+        if state.job.state.incident is not None and x not in state.job.state.progress.resumed:
             self.post(
                 state, x, evt.Resumed(worker=x, generation=machine.generation.number, step=1), at_once=True
             )
@@ -269,20 +269,20 @@ class SaveModel(Model):
         if found := super().violation(state):
             return found
         job = state.job.state
-        if job.over or (job.restarting and not job.resize.first_worker):
+        if job.lifecycle.over or (job.lifecycle.restarting and not job.resize.first_worker):
             return "the job ends or rolls back"
         steps = max(len(p.content) for p in state.processes if p.alive and p.content is not None)
-        if job.restarting and state.committed < steps and not state.rescuer_lost:
+        if job.lifecycle.restarting and state.committed < steps and not state.rescuer_lost:
             return f"the resize loses step {steps}"
-        saved = job.stopping and "is saved" in job.stopping.reason
-        if job.stopping and (state.committed < steps if saved else not state.rescuer_lost):
-            return f"the stop loses step {steps}: {job.stopping.reason}"
+        saved = job.lifecycle.stopping and "is saved" in job.lifecycle.stopping.reason
+        if job.lifecycle.stopping and (state.committed < steps if saved else not state.rescuer_lost):
+            return f"the stop loses step {steps}: {job.lifecycle.stopping.reason}"
         return ""
 
     def is_goal(self, state: SaveState) -> bool:
         """Return whether the job has stopped or resizes, or trains and is free to start its next save."""
         job, newest = state.job.state, state.ledger[-1].generation
-        if job.stopping or job.restarting:
+        if job.lifecycle.stopping or job.lifecycle.restarting:
             return True
         if job.resize.save or any(p.alive and p.stage == "held" for p in state.processes):
             return False

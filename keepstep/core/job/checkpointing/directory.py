@@ -41,7 +41,7 @@ def record_progress(state: JobState, now_s: float) -> None:
     """Store the committed steps every few seconds, so that the next run can count those that it lost."""
     due_s = progress_deadline_s(state)
     if due_s is not None and now_s >= due_s and (node := directory_node(state)):
-        progress = state.checkpoints.progress(state.config.job, state.published, "running", now_s)
+        progress = state.checkpoints.progress(state.config.job, state.progress.published, "running", now_s)
         state.actions.append(RecordProgress(node=node, progress=progress))
 
 
@@ -50,9 +50,9 @@ def progress_deadline_s(state: JobState) -> float | None:
     checkpoints = state.checkpoints
     if checkpoints.loading is not None or not checkpoints.node:
         return None
-    if state.published_before is not None and state.published <= state.setup_steps:
+    if state.progress.published_before is not None and state.progress.published <= state.setup_steps:
         return None  # a restarted controller has yet to learn the step
     if checkpoints.recorded_s is None:
         return 0.0
-    changed = state.published != checkpoints.recorded_step
+    changed = state.progress.published != checkpoints.recorded_step
     return checkpoints.recorded_s + (PROGRESS_INTERVAL_S if changed else IDLE_INTERVAL_S)

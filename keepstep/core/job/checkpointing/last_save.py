@@ -70,7 +70,7 @@ def _can_save(state: JobState) -> bool:
     """Return whether the ranks may hold steps that no checkpoint has."""
     if state.config.checkpoints is None or state.checkpoints.loading is not None or obstacle(state):
         return False
-    if state.restarting or state.finishing or state.stopping or state.ending:
+    if state.lifecycle.restarting or state.lifecycle.finishing or state.lifecycle.pending_exit:
         return False
     return state.committed_steps() > state.start_step
 
@@ -82,7 +82,7 @@ def _begin(
     last = state.checkpoints.last = LastSave(
         exit_code=exit_code, reason=reason, signal=signal, until_s=now_s + timeout_s, shrinks=shrinks
     )
-    state.waiting = None
+    state.stop_waiting()
     state.log(f"{reason}: saving a checkpoint first (timeout {timeout_s:.0f} s)", "warning")
     connected = (name for name, node in state.nodes.items() if node.link is AgentConnectionState.CONNECTED)
     if not shrinks:
@@ -95,11 +95,11 @@ def advance_last_save(state: JobState, now_s: float) -> None:
     checkpoints, last = state.checkpoints, state.checkpoints.last
     assert last is not None
     last.until_s = min(last.until_s, now_s + settings(state).timeout_s)  # a restored one has no deadline yet
-    if not last.outcome and (now_s >= last.until_s or state.ending or state.restarting):
+    if not last.outcome and (now_s >= last.until_s or state.lifecycle.ending or state.lifecycle.restarting):
         if now_s >= last.until_s:
             state.log(f"no checkpoint was complete after {settings(state).timeout_s:g} s", "error")
         last.outcome = unsaved_outcome(state)
-    if not last.outcome and not state.finishing:  # a job that finishes in time needs no checkpoint
+    if not last.outcome and not state.lifecycle.finishing:  # a job that finishes in time needs no checkpoint
         _save(state, last, now_s)
     if not last.outcome or last.shrinks:
         return
@@ -111,8 +111,8 @@ def advance_last_save(state: JobState, now_s: float) -> None:
 
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:
-    checkpoints, report = state.checkpoints, state.failure_report
-    if last.is_repeat and state.absent:
+    checkpoints, report = state.checkpoints, state.recovery.failure_report
+    if last.is_repeat and state.node_health.absent:
         return
     if last.emergency_save is None:
         running = running_generation(state)
@@ -192,5 +192,5 @@ def last_save_deadlines(state: JobState) -> list[float | None]:
         return []
     return [
         last.until_s,
-        last.emergency_save.until_s if last.emergency_save and not state.finishing else None,
+        last.emergency_save.until_s if last.emergency_save and not state.lifecycle.finishing else None,
     ]

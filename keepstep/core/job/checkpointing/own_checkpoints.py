@@ -53,7 +53,7 @@ def expected_step(state: JobState, generation: Generation) -> int:
 
 def end_as_asked(state: JobState, early_exit: EarlyExit, now_s: float) -> None:
     """End a job whose script has left early, and does not continue from a checkpoint of its own."""
-    state.final_step = early_exit.step
+    state.finish.final_step = early_exit.step
     state.end(early_exit.exit_code, early_exit.reason, now_s, by=early_exit.by)
 
 
@@ -77,7 +77,7 @@ def own_checkpoint_checked(state: JobState, event: OwnCheckpointChecked, now_s: 
     checks = state.checkpoints.own_checks
     if generation is None or generation.own_saves_since is None or not state.is_member(event.worker):
         return None
-    if state.restarting or state.stopping or state.ending:
+    if state.lifecycle.restarting or state.phase.is_exiting:
         return None
     if checks.get(event.worker) == event:  # its agent has reconnected
         return None

@@ -20,7 +20,7 @@ REQUEST_REPEAT_S = 1.0
 
 def obstacle(state: JobState) -> str:
     """Return why no checkpoint can be saved, or an empty string."""
-    if state.divergence:
+    if state.protection.divergence:
         return "replicas differ, so a new checkpoint could replace a good one with corrupted state"
     if state.members.launch.notice_at_s is None and runs_unprotected(state):
         return why_no_mode(state)
@@ -47,7 +47,7 @@ def advance_saves(state: JobState, now_s: float) -> None:
         checkpoints.obstacle = why
         if why:
             state.log(f"no checkpoints are saved: {why}", "error")
-    if (checkpoints.last or state.resize.save) and not state.finishing:
+    if (checkpoints.last or state.resize.save) and not state.lifecycle.finishing:
         return  # these saves make their own requests
     if not _may_request(state):
         checkpoints.request = None
@@ -63,12 +63,11 @@ def _may_request(state: JobState) -> bool:
     if newest is None or checkpoints.loading is not None or checkpoints.obstacle:
         return False
     if (
-        state.finishing
-        or state.stopping
-        or state.ending
+        state.lifecycle.finishing
+        or state.lifecycle.pending_exit
         or state.incident
         or state.moves.pending
-        or state.absent
+        or state.node_health.absent
     ):
         return False
     # A save from before a recovery may never complete, because some ranks can have missed its barrier.
@@ -212,7 +211,9 @@ def _advance_save(state: JobState, save: Save, now_s: float) -> None:
         abandon(state, save)
     elif complete and save.error:
         abandon(state, save)
-    elif complete and state.divergence and not save.committer:  # found after the save was requested
+    elif (
+        complete and state.protection.divergence and not save.committer
+    ):  # found after the save was requested
         fail(state, save, obstacle(state), now_s)
         abandon(state, save)
     elif complete:
@@ -261,7 +262,9 @@ def fail(state: JobState, save: Save, reason: str, now_s: float, *, decisive: bo
     delay_s = retry_s(settings(state), checkpoints)
     checkpoints.next_s = now_s + delay_s
     state.note_checkpoint("failed", name=save.name, step=save.step, trigger=save.trigger, reason=reason)
-    continues = checkpoints.last is None and not (state.finishing or state.stopping or state.restarting)
+    continues = checkpoints.last is None and not (
+        state.lifecycle.finishing or state.lifecycle.stopping or state.lifecycle.restarting
+    )
     retry = f"in {delay_s:.0f} s" if delay_s >= 1 else "soon"
     then = f". Training continues, and the save is retried {retry}" if continues else ""
     state.log(f"cannot save step {save.step}: {reason.rstrip('.')}{then}", "error")

@@ -40,7 +40,12 @@ def node_signalled(state: JobState, event: NodeSignalled, now_s: float) -> None:
 def stop_if_all_signalled(state: JobState, now_s: float) -> None:
     """Stop the job if no rank will be left, unless all can migrate in time."""
     checkpoints, leaving, workers = state.checkpoints, state.moves.leaving, state.members.workers
-    if state.config.checkpoints is None or state.restarting or state.finishing or state.stopping:
+    if (
+        state.config.checkpoints is None
+        or state.lifecycle.restarting
+        or state.lifecycle.finishing
+        or state.lifecycle.stopping
+    ):
         return
     living = draining = 0
     for number in state.member_ranks:

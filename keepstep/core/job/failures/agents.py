@@ -12,16 +12,17 @@ from keepstep.core.job.scheduling.migration import end_leave_drain, restart_migr
 from keepstep.core.job.scheduling.preemption import preempted_node_joined, preempted_node_lost
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import describe_status
-from keepstep.core.state.job_state import FailureReport, JobState
+from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeState
+from keepstep.core.state.recovery import FailureReport
 
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     state.members.offer(event.node, event.slots)
     reconcile_mirrors(state, event, now_s)
     _register_node(state, event)
-    state.absent.discard(event.node)
+    state.node_health.absent.discard(event.node)
     known = state.members.workers
     for number in event.workers:
         if number not in known:
@@ -52,7 +53,7 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
 def slots_available(state: JobState, now_s: float) -> None:
     """Schedule new spares when a node's slots become available."""
     # Else done when it closes.
-    if state.newest is not None and not state.restarting and state.incident is None:
+    if state.newest is not None and not state.lifecycle.restarting and state.incident is None:
         refill_later(state, now_s)
 
 
@@ -61,7 +62,7 @@ def _resend_commands(state: JobState, node: str) -> None:
     restart_migrations(state, node)
     for worker in state.members.of_node(node):
         fenced = worker.stage is WorkerStage.RUNNING and (
-            worker.number not in state.member_ranks or state.restarting
+            worker.number not in state.member_ranks or state.lifecycle.restarting
         )
         if worker.node == node and worker.stage is WorkerStage.ENDING:
             state.kill(worker.number, f"worker {worker.number} should already have exited")
@@ -69,7 +70,7 @@ def _resend_commands(state: JobState, node: str) -> None:
             state.kill(worker.number, f"worker {worker.number} is fenced")
         elif worker.node == node and worker.stage is WorkerStage.IDLE:
             state.members.set_warm_up_requested(worker, False)
-            if not state.restarting:
+            if not state.lifecycle.restarting:
                 state.stand_by(worker)
         elif state.resize.released and state.is_member(worker.number):
             state.actions.append(ContinueTraining(worker=worker.number, name=state.resize.released))
@@ -83,8 +84,8 @@ def _readmit(state: JobState, worker: Worker, now_s: float) -> None:
         return
     reason = f"it rejoined with {worker.node} before it was replaced"
     state.log(f"{state.name(worker.number)}: {reason}")
-    if state.failure_report is None:
-        state.failure_report = FailureReport(
+    if state.recovery.failure_report is None:
+        state.recovery.failure_report = FailureReport(
             worker=worker.number,
             reason=reason,
             failed_s=now_s,
@@ -102,7 +103,7 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
         state.resize.failed_sizes.clear()  # a broken node may have been the cause
-    if known and link is not AgentConnectionState.CONNECTED and event.node not in state.absent:
+    if known and link is not AgentConnectionState.CONNECTED and event.node not in state.node_health.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)
     state.link(facts, AgentConnectionState.CONNECTED)
@@ -123,23 +124,23 @@ def node_lost(
     state.log(f"{text}: {reason}", "info" if in_order else "error")
     end_leave_drain(state, node)
     preempted_node_lost(state, node, now_s)
-    state.absent.discard(node)
+    state.node_health.absent.discard(node)
     state.members.withdraw(node)
     reconcile_backfill(state, node, {})
     for worker in state.members.of_node(node):
         text = f"was lost with node {node} ({reason})"
         process_lost(state, worker, None, text, now_s, "node", first_evidence_s)
-    state.links.forget(node)
+    state.spare_pool.links.forget(node)
     schedule_broadcast(state, now_s)
 
 
 def expire_absent_nodes(state: JobState, now_s: float) -> None:
     """Declare lost the nodes whose agents do not rejoin in time after a controller restart."""
-    if not state.absent:
-        state.absent_until_s = None
-    elif state.absent_until_s is None:
-        state.absent_until_s = now_s + state.config.agent_wait_s
-    elif now_s >= state.absent_until_s:
-        for node in sorted(state.absent):
+    if not state.node_health.absent:
+        state.node_health.absent_until_s = None
+    elif state.node_health.absent_until_s is None:
+        state.node_health.absent_until_s = now_s + state.config.agent_wait_s
+    elif now_s >= state.node_health.absent_until_s:
+        for node in sorted(state.node_health.absent):
             reason = f"its agent did not reconnect within {state.config.agent_wait_s:.0f} s"
             node_lost(state, node, reason, now_s)

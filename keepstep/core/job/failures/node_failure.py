@@ -62,8 +62,8 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
     if node is None or node.link is AgentConnectionState.LOST:
         return
     if not node.suspect:
-        node.since_s, node.published_then = now_s, state.published
-        node.published_seen, node.loss_logged = state.published, False
+        node.since_s, node.published_then = now_s, state.progress.published
+        node.published_seen, node.loss_logged = state.progress.published, False
         node.frozen = False
     state.link(node, AgentConnectionState.DISCONNECTED)
     node.reachable = False
@@ -89,8 +89,8 @@ def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> N
         return
     node.silent_s = event.silent_s
     if node.link is AgentConnectionState.CONNECTED:
-        node.since_s, node.published_then = now_s - event.silent_s, state.published
-        node.published_seen, node.loss_logged = state.published, False
+        node.since_s, node.published_then = now_s - event.silent_s, state.progress.published
+        node.published_seen, node.loss_logged = state.progress.published, False
         node.reachable = node.frozen = False
         if node.asked_s < node.since_s:
             node.probe_round = None  # it belongs to an earlier outage
@@ -121,24 +121,24 @@ def probe_answered(state: JobState, event: ProbeAnswered) -> None:
 
 def watch_nodes(state: JobState, now_s: float) -> None:
     """Check suspect nodes and declare the failed ones lost. Idempotent."""
-    if not state.suspected:
-        state.watch_due_s = None
+    if not state.node_health.suspected:
+        state.node_health.watch_due_s = None
         return
     if now_s < next_check_s(state):
         return
     _extend_after_pause(state, now_s)
-    state.checked_s = now_s
-    if state.ending is None and state.stopping is None:
+    state.node_health.checked_s = now_s
+    if state.lifecycle.pending_exit is None:
         grace_s = _grace_s(state)
         for node in state.suspects():
             within_wait = now_s < node.since_s + state.config.agent_wait_s
-            if state.finishing and (within_wait or not state.has_workers(node.name)):
+            if state.lifecycle.finishing and (within_wait or not state.has_workers(node.name)):
                 continue  # nothing to recover, and it may still return with its workers' exit statuses
             _update_suspect(state, node, now_s)
             reason = _loss_reason(state, node, now_s, grace_s)
             if reason is not None:
                 declare_lost(state, node, reason, now_s)
-    state.watch_due_s = min(watch_deadlines(state, now_s), default=None)
+    state.node_health.watch_due_s = min(watch_deadlines(state, now_s), default=None)
 
 
 def next_check_s(state: JobState) -> float:
@@ -147,15 +147,19 @@ def next_check_s(state: JobState) -> float:
     A few suspects are checked on every event. With many, as when the controller's own network fails, checks
     are rate-limited so that they do not starve other work.
     """
-    return state.checked_s + CHECK_INTERVAL_S if len(state.suspected) > FEW_SUSPECTS else state.checked_s
+    return (
+        state.node_health.checked_s + CHECK_INTERVAL_S
+        if len(state.node_health.suspected) > FEW_SUSPECTS
+        else state.node_health.checked_s
+    )
 
 
 def may_explain_report(state: JobState, now_s: float) -> bool:
     """Return whether to hold the failure report briefly, because a suspect node with ranks may explain it."""
-    failure_report = state.failure_report
+    failure_report = state.recovery.failure_report
     if failure_report is None:
         return False
-    if now_s < failure_report.seen_s + RETURN_GRACE_S and state.absent & state.member_nodes():
+    if now_s < failure_report.seen_s + RETURN_GRACE_S and state.node_health.absent & state.member_nodes():
         return True  # after a controller restart, rejoining agents will report any deaths
     if now_s >= failure_report.seen_s + state.config.suspect_hold_s:
         return False
@@ -170,7 +174,7 @@ def may_explain_report(state: JobState, now_s: float) -> bool:
 def watch_deadlines(state: JobState, now_s: float) -> list[float]:
     """Return the future times at which `watch_nodes` must run even if no event arrives."""
     config = state.config
-    if len(state.suspected) > FEW_SUSPECTS:
+    if len(state.node_health.suspected) > FEW_SUSPECTS:
         return [max(now_s, next_check_s(state))]
     deadlines: list[float | None] = []
     grace_s = _grace_s(state)
@@ -186,9 +190,10 @@ def watch_deadlines(state: JobState, now_s: float) -> list[float]:
             seen_s = _unexplained_s(state)
             if seen_s is not None:
                 deadlines.append(max(node.since_s, seen_s) + grace_s)
-    if state.failure_report is not None and state.suspected:
+    if state.recovery.failure_report is not None and state.node_health.suspected:
         deadlines += [
-            state.failure_report.seen_s + hold_s for hold_s in (config.suspect_hold_s, RETURN_GRACE_S)
+            state.recovery.failure_report.seen_s + hold_s
+            for hold_s in (config.suspect_hold_s, RETURN_GRACE_S)
         ]
     return [mark for mark in deadlines if mark is not None and mark > now_s]
 
@@ -200,10 +205,10 @@ def _update_suspect(state: JobState, node: NodeState, now_s: float) -> None:
     """Update a suspect's timestamps and evidence of progress, and probe it again if that is due."""
     if node.since_s == UNDATED:  # restored from the ledger: allow its agent time to rejoin
         node.since_s, node.asked_s = now_s + RETURN_GRACE_S, now_s + RETURN_GRACE_S - PROBE_INTERVAL_S
-        node.published_then = node.published_seen = state.published
-    if state.published > node.published_seen:
-        node.published_seen = state.published
-        if state.published >= node.published_then + PROGRESS_EVIDENCE_STEPS:
+        node.published_then = node.published_seen = state.progress.published
+    if state.progress.published > node.published_seen:
+        node.published_seen = state.progress.published
+        if state.progress.published >= node.published_then + PROGRESS_EVIDENCE_STEPS:
             node.progress_s = now_s
     if (
         node.link is AgentConnectionState.DISCONNECTED
@@ -279,7 +284,9 @@ def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:
         return True
     if not state.has_members(node.name):
         return False
-    lacks_backup = any(worker.number in state.missing_backups for worker in state.members.of_node(node.name))
+    lacks_backup = any(
+        worker.number in state.protection.missing_backups for worker in state.members.of_node(node.name)
+    )
     return lacks_backup or not _replaceable(state, node) or holds_last_copy(state, node.name)
 
 
@@ -329,23 +336,23 @@ def _unexplained_s(state: JobState) -> float | None:
         gone = [number for number in gone if state.members.workers[number].status != EXIT_PEER_LOST]
     if gone:
         return None  # a known death explains the report
-    if state.failure_report is not None:
-        return state.failure_report.seen_s
+    if state.recovery.failure_report is not None:
+        return state.recovery.failure_report.seen_s
     incident = state.incident
     return incident.opened_s if incident is not None and not incident.victims else None
 
 
 def _describe_report(state: JobState) -> str:
-    if state.failure_report is not None:
-        return f"{state.name(state.failure_report.worker)} lost its peers ({state.failure_report.reason})"
+    if state.recovery.failure_report is not None:
+        return f"{state.name(state.recovery.failure_report.worker)} lost its peers ({state.recovery.failure_report.reason})"
     return "ranks on other nodes lost their peers"
 
 
 def _reported_from_other_node(state: JobState, node: NodeState) -> bool:
     """Return whether the failure report came from another node. Its own ranks are no evidence against it."""
-    if state.failure_report is None:
+    if state.recovery.failure_report is None:
         return True
-    worker = state.members.workers.get(state.failure_report.worker)
+    worker = state.members.workers.get(state.recovery.failure_report.worker)
     return worker is not None and worker.node != node.name
 
 
@@ -398,7 +405,7 @@ def _ranks_elsewhere(state: JobState, node: NodeState) -> bool:
 
 def _extend_after_pause(state: JobState, now_s: float) -> None:
     """Extend the deadlines if the controller was stopped or starved, because it may have missed messages."""
-    late_s = 0.0 if state.watch_due_s is None else now_s - state.watch_due_s
+    late_s = 0.0 if state.node_health.watch_due_s is None else now_s - state.node_health.watch_due_s
     if late_s < CONTROLLER_PAUSE_S:
         return
     for node in state.suspects():
@@ -406,9 +413,9 @@ def _extend_after_pause(state: JobState, now_s: float) -> None:
         if node.since_s != UNDATED:
             node.since_s += late_s
         node.asked_s = now_s
-    if state.failure_report is not None:
-        state.failure_report.seen_s += late_s
-        state.failure_report.until_s += late_s
+    if state.recovery.failure_report is not None:
+        state.recovery.failure_report.seen_s += late_s
+        state.recovery.failure_report.until_s += late_s
 
 
 def _start_probes(state: JobState, node: NodeState, now_s: float) -> None:

@@ -30,7 +30,7 @@ VALID_S = 2.0
 def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
     """Handle an agent's report that it has lost or regained contact with other nodes."""
     node, calls = state.nodes.get(event.node), state.peer_directory.partition_checks
-    if node is None or state.ending is not None or state.stopping is not None or state.finishing:
+    if node is None or state.phase.is_past_training:
         return
     for name in [name for name, call in calls.items() if now_s > call.began_s + VALID_S]:
         del calls[name]
@@ -63,7 +63,7 @@ def partition_probe_answered(state: JobState, event: ProbeAnswered) -> None:
 
 
 def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
-    still_training = state.published >= call.published + PROGRESS_EVIDENCE_STEPS
+    still_training = state.progress.published >= call.published + PROGRESS_EVIDENCE_STEPS
     return call.others_connected and call.missing.issuperset(call.asked) and not still_training
 
 
@@ -91,7 +91,7 @@ def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
     }
     controls = [(asked[0], connected_nodes[name]) for name in sorted({asked[1], *unreached})]
     calls[node.name] = PartitionCheck(
-        asked=asked, unreached=unreached, began_s=now_s, published=state.published
+        asked=asked, unreached=unreached, began_s=now_s, published=state.progress.published
     )
     timeout_s = state.config.probe_timeout_s
     for by, probed in (*((name, node) for name in asked), *controls):

@@ -27,6 +27,7 @@ from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_b
 from keepstep.core.policy.rules import SCHEDULERS, PolicyAction
 from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.migrations import POLICY
 
@@ -36,9 +37,9 @@ SCHEDULER_POLL_S = 35.0  # every node has asked its scheduler within this time
 
 def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     """Evaluate a signal. During setup, when ranks cannot migrate, defer the newest signal of each kind."""
-    if event.node not in state.members.slots or _is_ending(state):
+    if event.node not in state.members.slots or state.phase.is_past_training:
         return
-    if state.restarting or not state.setup_over:
+    if state.lifecycle.restarting or not state.progress.setup_over:
         key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
         insert_bounded(state.policy.deferred, key, event)
         return
@@ -47,7 +48,12 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
 
 def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
     """Evaluate the signals that were deferred during setup."""
-    if not state.policy.deferred or state.restarting or not state.setup_over or _is_ending(state):
+    if (
+        not state.policy.deferred
+        or state.lifecycle.restarting
+        or not state.progress.setup_over
+        or state.phase.is_past_training
+    ):
         return
     waiting, state.policy.deferred = state.policy.deferred, {}
     for event in waiting.values():
@@ -68,10 +74,6 @@ def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: fl
         _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
     for node, slot in body["innocent"]:
         lift_quarantine(state, [(str(node), int(slot))])
-
-
-def _is_ending(state: JobState) -> bool:
-    return bool(state.finishing or state.stopping or state.ending or state.over)
 
 
 def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
@@ -206,9 +208,12 @@ def _no_better_network(state: JobState, decision: Decision) -> str:
     Losses are estimates, so a place counts as better only if it loses less than half as much.
     """
     node = decision.signal.node
-    limit = state.impaired.get(node, 0.0) / 2
+    limit = state.node_health.impaired.get(node, 0.0) / 2
     places = [other for other in vacancies(state) if other != node]
-    better = sum(other not in state.impaired or state.impaired[other] < limit for other in places)
+    better = sum(
+        other not in state.node_health.impaired or state.node_health.impaired[other] < limit
+        for other in places
+    )
     # Drains that were decided a moment ago have not claimed their targets yet.
     waiting = sum(move.target is None for move in state.moves.by_rank.values())
     if better >= len(decision.ranks) + waiting or (state.config.can_preempt and better == len(places)):
@@ -229,7 +234,7 @@ def _rebuild_rejection(state: JobState, decision: Decision) -> str:
         return "there is neither a spare nor a free slot to rebuild it on"
     killed = {state.newest.ranks[rank] for rank in lost}
     for rank in lost:
-        if rank in state.shards and not survives_without_workers(state, rank, killed):
+        if rank in state.protection.shards and not survives_without_workers(state, rank, killed):
             return f"rank {rank} has no live replica to rebuild from, and no complete mirror"
     return ""
 
@@ -255,7 +260,7 @@ def _execute(state: JobState, decision: Decision, now_s: float) -> None:
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]
         member_lost(state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason)
-        if state.over is None:
+        if state.phase is not JobPhase.OVER:
             state.kill(worker.number, reason)
 
 

@@ -16,7 +16,7 @@ def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None
     """Lift enough quarantines to start `missing` workers, counting slots that are free or about to be."""
     if not state.policy_quarantined or state.config.nodes_are_replaced:
         return
-    avoided = state.moves.draining.keys() | state.suspected
+    avoided = state.moves.draining.keys() | state.node_health.suspected
     ending = [worker for worker in state.members.inactive() if worker.alive]
     soon = sum(
         (worker.node, worker.slot) not in state.members.quarantined and worker.node not in avoided
@@ -29,7 +29,9 @@ def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None
     quarantined = [
         place
         for place in sorted(state.policy_quarantined)
-        if place not in taken and place[0] not in state.suspected and place[0] in state.members.slots
+        if place not in taken
+        and place[0] not in state.node_health.suspected
+        and place[0] in state.members.slots
     ]
     single = [place for place in quarantined if place[0] not in avoided][:needed]
     if single:

@@ -23,8 +23,10 @@ from keepstep.core.job.scheduling.spare_checks import (
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import blame_for_exit, exit_code_of
 from keepstep.core.state.incident import Victim
-from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.recovery import FailureReport
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_RESTART_IN_PLACE, EXIT_USAGE
 
 # Signals that a process causes itself.
@@ -43,12 +45,12 @@ def process_lost(
     gone: bool = True,
 ) -> None:
     """Handle a worker's exit according to its role. Its slot stays occupied until `gone` is True."""
-    before, refusal = worker.stage, state.announced_exits.pop(worker.number, None)
+    before, refusal = worker.stage, state.recovery.announced_exits.pop(worker.number, None)
     worker.stage, worker.status = WorkerStage.EXITED if gone else WorkerStage.ENDING, status
-    if state.stopping is not None or state.ending is not None or state.finishing:
+    if state.lifecycle.finishing or state.lifecycle.pending_exit:
         return
     if before in (WorkerStage.ENDING, WorkerStage.RUNNING) and not state.is_member(worker.number):
-        if not state.restarting:
+        if not state.lifecycle.restarting:
             refill_later(state, now_s)
     elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
@@ -63,7 +65,9 @@ def process_lost(
             _script_exited(state, worker, status, refusal, now_s)
         elif status == EXIT_PEER_LOST and state.config.observe:
             _exited_after_peer_loss(state, worker, now_s)
-        elif state.transparent and (status == EXIT_RESTART_IN_PLACE or worker.number in state.in_place):
+        elif state.transparent and (
+            status == EXIT_RESTART_IN_PLACE or worker.number in state.recovery.in_place
+        ):
             exited_to_restart(state, worker, now_s)
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
@@ -79,25 +83,25 @@ def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, n
     if status:
         reason = f"the script exited with code {status} in {name} at step {worker.step}"
         until_s = now_s + state.config.exit_wait_s
-        state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="exit")
+        state.lifecycle.begin_ending(PendingExit(exit_code=status, reason=reason, until_s=until_s, by="exit"))
     elif refusal:
         state.end_or_resize(EXIT_USAGE, refusal, now_s, by="usage")
-    elif state.failure_report is not None:
-        state.failure_report.until_s = now_s + state.config.report_grace_s
+    elif state.recovery.failure_report is not None:
+        state.recovery.failure_report.until_s = now_s + state.config.report_grace_s
 
 
 def report_wait_s(state: JobState) -> float:
     """Return how long to wait for a death or an announced exit that would explain a failure report."""
-    return state.config.exit_wait_s if state.announced_exits else state.config.report_grace_s
+    return state.config.exit_wait_s if state.recovery.announced_exits else state.config.report_grace_s
 
 
 def _exited_after_peer_loss(state: JobState, worker: Worker, now_s: float) -> None:
     """Handle a worker that exited because its collectives failed, which means another worker is the cause."""
     state.log(f"{state.name(worker.number)} exited because its collectives failed", "warning")
-    if state.failure_report is None:
+    if state.recovery.failure_report is None:
         until_s = now_s + report_wait_s(state)
         reason = "it exited because its collectives failed"
-        state.failure_report = FailureReport(
+        state.recovery.failure_report = FailureReport(
             worker=worker.number, reason=reason, failed_s=now_s, seen_s=now_s, until_s=until_s
         )
 
@@ -128,7 +132,7 @@ def _spare_lost(
     if state.config.min_nodes and worker.node not in state.members.slots:
         pass  # the job shrinks if it needed that node
     elif before is WorkerStage.STARTING:
-        state.start_failures += 1
+        state.restarts.start_failures += 1
         code = exit_code_of(status)
         first = not state.generations
         if first and status == 0:
@@ -143,12 +147,12 @@ def _spare_lost(
                 now_s,
                 by=blame_for_exit(status, is_starting=True),
             )
-        elif state.restarting and state.start_failures >= state.config.start_failure_limit:
-            reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
+        elif state.lifecycle.restarting and state.restarts.start_failures >= state.config.start_failure_limit:
+            reason = f"{who} {text} while starting ({state.restarts.start_failures} start failures in a row)"
             state.end_or_resize(code or 1, reason, now_s)
     elif exited_during_warmup(worker) and not state.transparent:
         hot_spare_warmup_failed(state)
-    if state.over is None:
+    if state.phase is not JobPhase.OVER:
         what = "while starting" if before is WorkerStage.STARTING else "while idle"
         hint = f": see {log}" if state.transparent and before is WorkerStage.STARTING else ""
         state.log(f"spare worker {worker.number} {text} {what}; no rank is affected{hint}", "warning")
@@ -171,19 +175,19 @@ def member_lost(
     newest = state.newest
     assert newest is not None
     # A replacement that was lost before its state arrived has no step yet, so use the published one.
-    worker.step = max(worker.step, state.published)
+    worker.step = max(worker.step, state.progress.published)
     rank = newest.rank_of(worker.number)
     assert rank is not None
     reason = f"{state.name(worker.number)} {text} at step {worker.step} (generation {newest.number})"
-    if first_evidence_s is None and state.failure_report is not None:
-        first_evidence_s = state.failure_report.failed_s
+    if first_evidence_s is None and state.recovery.failure_report is not None:
+        first_evidence_s = state.recovery.failure_report.failed_s
     lost_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
     victim = victim_of(state, worker, cause, reason, lost_s)
     state.log(reason, "error")
     state.open_incident(cause, reason, now_s, first_evidence_s, victim)
-    state.last_exit_code = exit_code_of(worker.status) or 1
-    if state.gather_until_s is None:
-        state.gather_until_s = now_s + state.config.gather_s
+    state.recovery.last_exit_code = exit_code_of(worker.status) or 1
+    if state.recovery.gather_until_s is None:
+        state.recovery.gather_until_s = now_s + state.config.gather_s
     if kind or cause in ("death", "hardware"):
         _count_repeated_failure(state, victim, kind or text, now_s)
 
@@ -191,12 +195,12 @@ def member_lost(
 def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: float) -> None:
     """Give up if the same failure keeps recurring at the same step, which indicates a script bug."""
     key = (victim.rank, victim.step, kind)
-    state.same_failures[key] += 1
-    if (count := state.same_failures[key]) < state.config.same_failure_limit:
+    state.recovery.same_failures[key] += 1
+    if (count := state.recovery.same_failures[key]) < state.config.same_failure_limit:
         return
     why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
     if not state.transparent:
-        state.end_or_resize(state.last_exit_code, f"{victim.reason}: {why}", now_s)
+        state.end_or_resize(state.recovery.last_exit_code, f"{victim.reason}: {why}", now_s)
         return
     assert state.incident is not None
     first = next(other for other in state.incident.victims if other.rank == victim.rank)
@@ -204,7 +208,7 @@ def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: f
     if is_warming_up(state, victim.worker) or (first.cause, first.status) != (victim.cause, victim.status):
         log = f"logs/worker-{victim.worker}.stderr in the run directory"
         why = f"rank {victim.rank} could not be replaced: {victim.reason} (see {log})"
-    state.unrestorable = why
+    state.recovery.unrestorable = why
 
 
 def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
@@ -213,14 +217,14 @@ def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -
     Its agent repeats the report, so the decision is made again periodically.
     """
     if event.evidence.get("state") != STOPPED or not _holds_the_last_copy(state, event.worker):
-        state.awaited.discard(event.worker)
+        state.recovery.awaited.discard(event.worker)
         return False
     since_s = event.first_evidence_s
     limit_s = state.config.spare_timeout_s
     if since_s is not None and now_s - since_s >= limit_s:
         return False
-    if event.worker not in state.awaited:
-        state.awaited.add(event.worker)
+    if event.worker not in state.recovery.awaited:
+        state.recovery.awaited.add(event.worker)
         worker = state.members.workers[event.worker]
         process = f" (kill -CONT {worker.pid} on {worker.node})" if worker.pid else f" (on {worker.node})"
         state.log(
@@ -234,6 +238,6 @@ def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -
 def _holds_the_last_copy(state: JobState, number: int) -> bool:
     """Return whether this shard is known to have no other copy. Those of other stopped workers do not count."""
     rank = state.rank_of(number)
-    if rank is None or rank not in state.shards or not has_state(state, number):
+    if rank is None or rank not in state.protection.shards or not has_state(state, number):
         return False
-    return not survives_without_workers(state, rank, {number, *state.awaited})
+    return not survives_without_workers(state, rank, {number, *state.recovery.awaited})

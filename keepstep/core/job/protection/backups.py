@@ -11,10 +11,10 @@ from keepstep.core.state.job_state import JobState
 
 def backup_missed(state: JobState, event: BackupMissed) -> None:
     """Record that a rank committed a step without an acknowledgement from its backup node."""
-    if not state.is_member(event.worker) or event.worker in state.missing_backups:
+    if not state.is_member(event.worker) or event.worker in state.protection.missing_backups:
         return
     begins = not ranks_without_backup(state)
-    state.missing_backups[event.worker] = event.reason
+    state.protection.missing_backups[event.worker] = event.reason
     if begins:
         outcome = "be impossible" if state.transparent else "not be bit-exact"  # the record is its snapshot
         state.log(
@@ -26,13 +26,15 @@ def backup_missed(state: JobState, event: BackupMissed) -> None:
 
 def backup_regained(state: JobState, event: BackupRegained) -> None:
     """Record that a worker's backups are acknowledged again."""
-    if state.missing_backups.pop(event.worker, None) is not None and not ranks_without_backup(state):
+    if state.protection.missing_backups.pop(event.worker, None) is not None and not ranks_without_backup(
+        state
+    ):
         state.log("the per-rank state of all ranks is backed up again")
 
 
 def ranks_without_backup(state: JobState) -> list[int]:
     """Return the ranks whose newest state records no backup node has acknowledged."""
     newest = state.newest
-    if newest is None or not state.missing_backups:
+    if newest is None or not state.protection.missing_backups:
         return []
-    return [rank for rank, worker in enumerate(newest.ranks) if worker in state.missing_backups]
+    return [rank for rank, worker in enumerate(newest.ranks) if worker in state.protection.missing_backups]

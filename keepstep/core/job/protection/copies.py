@@ -12,14 +12,14 @@ from keepstep.core.state.membership import Worker
 def has_state(state: JobState, number: int) -> bool:
     """Return whether a member holds its rank's state. A replacement does once it has received it."""
     incident = state.incident
-    if incident is None or number in state.resumed or number not in incident.replacements.values():
+    if incident is None or number in state.progress.resumed or number not in incident.replacements.values():
         return True
     return any(worker == number for _, worker in incident.received)
 
 
 def live_holders(state: JobState, rank: int) -> Iterator[Worker]:
     """Yield the live members that hold the shard of `rank`, including its own worker."""
-    newest, shard = state.newest, state.shards.get(rank)
+    newest, shard = state.newest, state.protection.shards.get(rank)
     if newest is None:
         return
     ranks = [rank] if shard is None else state.ranks_with_shard(shard)
@@ -36,7 +36,7 @@ def mirror_nodes(state: JobState, rank: int) -> set[str]:
 
     Without a live holder, each rank of the shard needs its own mirror.
     """
-    shard, found = state.shards.get(rank), set()
+    shard, found = state.protection.shards.get(rank), set()
     for one in [rank] if shard is None else state.ranks_with_shard(shard):
         mirror = state.mirrors.by_rank.get(one)
         if mirror is None or mirror.covered_on not in state.peer_directory.connected_nodes:
@@ -52,15 +52,17 @@ def rebuilds_without_survivor(state: JobState) -> bool:
     """
     mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident
     restarted = set(() if incident is None else incident.restarted_in_place)
-    stashed = {state.shards.get(rank, rank) for rank in restarted}
+    stashed = {state.protection.shards.get(rank, rank) for rank in restarted}
     # In mid-recovery the reports lag behind, so the vote decides about these ranks.
     uncovered = mirrors.uncovered.difference(() if incident is None else incident.replacements)
     for rank in range(world_size):
-        if state.shards.get(rank, rank) not in stashed and (
+        if state.protection.shards.get(rank, rank) not in stashed and (
             rank in uncovered or rank not in mirrors.assigned()
         ):
             return False
-    free_starts = sum(successor is None for old, successor in state.in_place.items() if state.is_member(old))
+    free_starts = sum(
+        successor is None for old, successor in state.recovery.in_place.items() if state.is_member(old)
+    )
     available = len(state.reserves()) + len(state.members.starting()) + free_starts
     return may_start_workers(state, world_size - available)
 
@@ -82,7 +84,10 @@ def has_other_copy(state: JobState, number: int, lost: Collection[int]) -> bool:
     if rank is None or not has_state(state, number):
         return True
     stashed_by = {} if state.incident is None else state.incident.stashed_by
-    is_stashed = rank in state.shards and stashed_by.get(state.shards[rank]) in state.members.slots
+    is_stashed = (
+        rank in state.protection.shards
+        and stashed_by.get(state.protection.shards[rank]) in state.members.slots
+    )
     has_replica = any(worker.number not in lost for worker in live_holders(state, rank))
     return is_stashed or has_replica or bool(mirror_nodes(state, rank))
 
@@ -100,6 +105,8 @@ def holds_last_copy(state: JobState, node: str) -> bool:
     """Return whether some rank's state is known to exist only on this node."""
     ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node))
     return any(
-        rank is not None and rank in state.shards and not survives_without_nodes(state, rank, (node,))
+        rank is not None
+        and rank in state.protection.shards
+        and not survives_without_nodes(state, rank, (node,))
         for rank in ranks
     )

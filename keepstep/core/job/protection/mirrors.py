@@ -31,7 +31,7 @@ LOGGED_GROWTH = 1.2  # of traffic; only later steps show what the script changes
 def decision_pending(state: JobState) -> bool:
     """Return whether the ranks must describe their state before mirrors can be chosen."""
     config = state.config
-    return config.redundancy == "auto" and not config.observe and not state.replicas.complete
+    return config.redundancy == "auto" and not config.observe and not state.protection.replicas.complete
 
 
 def mirror_helps(nodes: Iterable[str], *, several_nodes: bool) -> bool:
@@ -75,7 +75,7 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     """Record a worker's report on its mirror."""
     mirrors = state.mirrors
     mirror = mirrors.by_rank.get(event.rank)
-    if state.finishing or not _writes_mirror(state, event):
+    if state.lifecycle.finishing or not _writes_mirror(state, event):
         return
     if event.required and state.config.redundancy != "off" and not _is_required(state, event.rank):
         mirror = replace(mirror or MirrorState(), required=True)
@@ -121,9 +121,9 @@ def reconcile_mirrors(state: JobState, event: AgentJoined, now_s: float) -> None
     """
     mirrors, node, known = state.mirrors, event.node, state.nodes.get(event.node)
     # An agent that rejoins a restarted controller with its workers has kept running, unlike after a power cut.
-    if known is None or (node in state.absent and event.workers):
+    if known is None or (node in state.node_health.absent and event.workers):
         return
-    left_s = known.since_s if known.suspect and node not in state.absent else now_s
+    left_s = known.since_s if known.suspect and node not in state.node_health.absent else now_s
     lost = [
         rank
         for rank, mirror in mirrors.by_rank.items()
@@ -165,7 +165,7 @@ def _notice_nodes(state: JobState, now_s: float) -> None:
         mirrors.review.update(mirrors.unreachable_s)
     directory, draining = state.peer_directory, frozenset(state.moves.draining)
     # After a controller restart thousands of nodes rejoin, so look once, when the last has.
-    seen = (directory.losses, draining, -1 if state.absent else len(directory.connected_peers))
+    seen = (directory.losses, draining, -1 if state.node_health.absent else len(directory.connected_peers))
     if seen == mirrors.nodes_seen:
         return
     mirrors.nodes_seen, usable = seen, directory.peers()
@@ -186,7 +186,7 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
     if state.config.redundancy == "mirror":
         wanted += ranks
     else:
-        for shard in {state.shards[rank] for rank in ranks if rank in state.shards}:
+        for shard in {state.protection.shards[rank] for rank in ranks if rank in state.protection.shards}:
             replicas = state.ranks_with_shard(shard)
             if _needs_mirror(state, replicas):
                 wanted += replicas
@@ -255,7 +255,9 @@ def _should_leave(state: JobState, rank: int, node: str, now_s: float) -> bool:
     since_s = state.mirrors.unreachable_s.get(rank)
     if since_s is None:
         return False
-    suspect = state.nodes[node].link is not AgentConnectionState.CONNECTED and node not in state.absent
+    suspect = (
+        state.nodes[node].link is not AgentConnectionState.CONNECTED and node not in state.node_health.absent
+    )
     return suspect or now_s >= since_s + UNREACHABLE_S
 
 

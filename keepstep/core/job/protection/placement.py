@@ -50,7 +50,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
                     claim != rank,  # already built for this rank
                     claim is not None,
                     state.impairment(name),
-                    name in state.links.slow,
+                    name in state.spare_pool.links.slow,
                     not hot,
                     _holds_mirror(state, name, rank),
                     _nearness(state, name, dead),
@@ -74,7 +74,7 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
         spares,
         key=lambda spare: (
             state.impairment(spare.node),
-            spare.node in state.links.slow,
+            spare.node in state.spare_pool.links.slow,
             spare.readiness != "hot",
             preference(spare.node),
             spare.number,
@@ -122,7 +122,9 @@ def vacancies(state: JobState) -> list[str]:
     workers = chain(state.reserves(), state.members.starting())
     nodes = [one.node for one in workers if one.number not in claimed and not state.is_member(one.number)]
     nodes += (node for node, _ in state.free_slots())
-    return [node for node in nodes if node not in state.moves.draining and node not in state.suspected]
+    return [
+        node for node in nodes if node not in state.moves.draining and node not in state.node_health.suspected
+    ]
 
 
 def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
@@ -173,7 +175,7 @@ def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
 
     Suspect nodes are used only if there is no other.
     """
-    names, suspect = state.members.occupied_nodes, state.suspected.__contains__
+    names, suspect = state.members.occupied_nodes, state.node_health.suspected.__contains__
     # Iterate lazily, because the first of possibly thousands of nodes usually qualifies.
     for node in chain(filterfalse(suspect, names()), filter(suspect, names())):
         if any(is_member(worker.number) for worker in state.members.of_node(node)):
@@ -208,7 +210,11 @@ def backup_nodes(state: JobState) -> tuple[dict[str, str], dict[str, str]]:
     Existing assignments are kept while they are valid. When a first backup node is lost, the second takes its
     place, because it already has the records.
     """
-    names, first, second = state.member_nodes(), state.backup_nodes, state.second_backup_nodes
+    names, first, second = (
+        state.member_nodes(),
+        state.protection.backup_nodes,
+        state.protection.second_backup_nodes,
+    )
     connected, rejoining = state.peer_directory.connected_peers, _rejoining(state)
     lost = set(filterfalse(connected.__contains__, chain(first.values(), second.values()))) - rejoining
     enough = len(connected) + len(rejoining) > 2
@@ -230,13 +236,14 @@ def backup_nodes(state: JobState) -> tuple[dict[str, str], dict[str, str]]:
         for name in unassigned:
             if picker and (backup := picker.pick((name, first[name]) if name in first else (name,))):
                 found[name] = backup
-    state.backup_nodes, state.second_backup_nodes = first, second
+    state.protection.backup_nodes = first
+    state.protection.second_backup_nodes = second
     return first, second
 
 
 def _rejoining(state: JobState) -> Set[str]:
     """Return the nodes with ranks that have yet to rejoin a restarted controller. They are assumed to be alive."""
-    return state.peer_directory.peers().keys() & (state.absent & state.member_nodes())
+    return state.peer_directory.peers().keys() & (state.node_health.absent & state.member_nodes())
 
 
 class NodePicker:

@@ -12,18 +12,20 @@ from keepstep.core.state.job_state import JobState
 
 def publish_protection(state: JobState) -> None:
     """Notify every node when the status changes. Workers assume protection until told otherwise."""
-    if state.over is not None or state.finishing or state.ending or state.stopping:
+    if state.phase.is_past_training:
         return
-    protected = state.restarting or _is_protected(state)
+    protected = state.lifecycle.restarting or _is_protected(state)
     if protected != (state.broadcast.protected is not False):
         state.broadcast.protected = protected
         state.actions.append(SetProtected(protected=protected))
 
 
 def _is_protected(state: JobState) -> bool:
-    if state.divergence:
+    if state.protection.divergence:
         return False
-    if any(failing and worker in state.member_ranks for worker, failing in state.self_checks.items()):
+    if any(
+        failing and worker in state.member_ranks for worker, failing in state.protection.self_checks.items()
+    ):
         return False
     return every_shard_has_copy(state, complete=True) and can_get_replacement(state)
 
@@ -34,12 +36,14 @@ def every_shard_has_copy(state: JobState, *, complete: bool) -> bool:
     It is True until all ranks have described their state. This runs after every event, so it does not scan them.
     """
     broadcast, mirrors = state.broadcast, state.mirrors
-    if len(state.shards) < state.config.world_size:
+    if len(state.protection.shards) < state.config.world_size:
         broadcast.unreplicated = None
         return True
     if broadcast.unreplicated is None:
-        copies = Counter(state.shards.values())
-        broadcast.unreplicated = frozenset(rank for rank, shard in state.shards.items() if copies[shard] == 1)
+        copies = Counter(state.protection.shards.values())
+        broadcast.unreplicated = frozenset(
+            rank for rank, shard in state.protection.shards.items() if copies[shard] == 1
+        )
     if not broadcast.unreplicated or decision_pending(state):
         return True
     if not mirrors.assigned():

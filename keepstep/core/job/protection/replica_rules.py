@@ -28,37 +28,37 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
         state.members.keep_nodes_whole()
         state.persist("note", {"about": "uses_gpus"})
     if event.shard:  # a replacement sends no fingerprint, and its predecessor may not have either
-        state.shards[event.rank] = event.shard
-    if not state.replicas.describe(event):
+        state.protection.shards[event.rank] = event.shard
+    if not state.protection.replicas.describe(event):
         return False
-    state.persist("note", {"about": ABOUT, **state.replicas.body()})
+    state.persist("note", {"about": ABOUT, **state.protection.replicas.body()})
     return True
 
 
 def fingerprint_seen(state: JobState, event: FingerprintTaken) -> None:
     """Record one rank's digests, to be compared when all ranks are described."""
     if state.rank_of(event.worker) == event.rank:
-        state.replicas.fingerprint(event)
+        state.protection.replicas.fingerprint(event)
 
 
 def log_replicas(state: JobState) -> None:
     """Log the table's summary, unless the table is incomplete or the job is restarting."""
-    if state.replicas.complete and not state.restarting:
+    if state.protection.replicas.complete and not state.lifecycle.restarting:
         text, level = replica_line(
-            _table(state.replicas, holders(state), state.mirrors.by_rank, state.config)
+            _table(state.protection.replicas, holders(state), state.mirrors.by_rank, state.config)
         )
         state.log(text, level)
 
 
 def holders(state: JobState) -> dict[int, Holder]:
     """Map each rank to the live worker that holds its state, excluding replacements still receiving it."""
-    if state.restarting or state.newest is None:
+    if state.lifecycle.restarting or state.newest is None:
         return {}
     incident, found = state.incident, {}
     replacements = {} if incident is None else incident.replacements
     for rank, number in enumerate(state.newest.ranks):
         worker = state.members.workers.get(number)
-        receiving = replacements.get(rank) == number and number not in state.resumed
+        receiving = replacements.get(rank) == number and number not in state.progress.resumed
         if worker is not None and (worker.active or worker.finished) and not receiving:
             found[rank] = Holder(number, worker.node, _rack(state, worker.node))
     return found
@@ -72,9 +72,9 @@ def _rack(state: JobState, node: str) -> str:
 def replicas(state: JobState) -> dict[str, Any]:
     """Return what `keepstep replicas` shows for a running job."""
     generation = None if state.newest is None else state.newest.number
-    backups = (state.backup_nodes, state.second_backup_nodes)
+    backups = (state.protection.backup_nodes, state.protection.second_backup_nodes)
     return table_with_summary(
-        state.replicas, holders(state), generation, state.mirrors.by_rank, state.config, backups
+        state.protection.replicas, holders(state), generation, state.mirrors.by_rank, state.config, backups
     )
 
 

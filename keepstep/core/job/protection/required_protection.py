@@ -13,10 +13,10 @@ PROTECTION_REQUIRED = "--require-protection is set, and the job is not protected
 def enforce_protection(state: JobState, now_s: float) -> None:
     """End the job if protection is required and a failure would not be repaired."""
     launch = state.members.launch
-    if not state.config.require_protection or state.over or state.ending or state.stopping:
+    if not state.config.require_protection or state.phase.is_exiting:
         launch.protect_by_s = None
         return
-    if state.setup_over or not state.members.active_count():
+    if state.progress.setup_over or not state.members.active_count():
         launch.protect_by_s = None
     elif launch.protect_by_s is None:
         launch.protect_by_s = now_s + state.config.setup_timeout_s
@@ -29,12 +29,12 @@ def _why_unprotected(state: JobState, now_s: float) -> str:
     if launch.protect_by_s is not None and now_s >= launch.protect_by_s:
         waited = f"within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
         return f"{found.reason or 'no protected step was committed'} {waited}"
-    if state.restarting:
+    if state.lifecycle.restarting:
         return launch.obstacle
     if not found.on:
         return found.reason
     if not every_shard_has_copy(state, complete=False):  # a mirror that is being rebuilt does not end the job
         return "some rank's state has no replica on another rank, and no mirror"
-    if state.incident is None and not state.finishing and not can_get_replacement(state):
+    if state.incident is None and not state.lifecycle.finishing and not can_get_replacement(state):
         return "there is no spare, and the restart limit is reached"
     return ""

@@ -17,13 +17,13 @@ def renew_budget(state: JobState, now_s: float) -> None:
     """Reset the count if the job has trained long enough since the last restart."""
     restarts = state.restarts
     if not state.config.default_restart_budget:
-        restarts.forget(state.published, now_s)
+        restarts.forget(state.progress.published, now_s)
     elif (
         now_s >= restarts.last_s + DEFAULT_HEALTHY_S
-        and state.published >= restarts.last_step + DEFAULT_HEALTHY_STEPS
+        and state.progress.published >= restarts.last_step + DEFAULT_HEALTHY_STEPS
     ):
         # Spares that failed to start long ago must not prevent a new attempt either.
-        restarts.counted = state.start_failures = 0
+        restarts.counted = state.restarts.start_failures = 0
 
 
 def may_restart_all(state: JobState, now_s: float) -> bool:
@@ -62,7 +62,7 @@ def count_worker_start(state: JobState, now_s: float) -> None:
     if _recovery_is_counted(state):
         state.restarts.total += 1
     else:
-        state.restarts.note(state.published, now_s)
+        state.restarts.note(state.progress.published, now_s)
         state.restarts.last_recovery = len(state.generations)
 
 

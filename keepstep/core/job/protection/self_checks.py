@@ -46,14 +46,14 @@ def protection(state: JobState) -> Protection:
     launch = state.members.launch
     if launch.obstacle or (launch.ranks and not launch.init_called and not state.generations):
         return Protection(on=False, starting=launch.notice_at_s is not None, reason=why_no_mode(state))
-    if state.divergence:
-        return Protection(on=False, reason=state.divergence)
+    if state.protection.divergence:
+        return Protection(on=False, reason=state.protection.divergence)
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
         return Protection(on=False, reason=why)
-    newest = None if state.restarting else state.newest
+    newest = None if state.lifecycle.restarting else state.newest
     failing = {
         state.member_ranks[worker]: reason
-        for worker, reasons in state.self_checks.items()
+        for worker, reasons in state.protection.self_checks.items()
         for reason in list(reasons.values())[:1]
         if newest is not None and worker in state.member_ranks
     }
@@ -81,7 +81,7 @@ def why_no_mode(state: JobState) -> str:
 
 def failed_check(state: JobState, check: str) -> str | None:
     """Return why `check` fails on some member of the newest generation, or None."""
-    for worker, failing in state.self_checks.items():
+    for worker, failing in state.protection.self_checks.items():
         if check in failing and state.is_member(worker):
             return failing[check]
     return None
@@ -92,7 +92,7 @@ def count_lost_steps(state: JobState) -> None:
     if state.incident is not None:
         workers = state.members.workers
         steps = (workers[number].step for number in state.member_ranks if number in workers)
-        state.incident.steps_lost = max(state.incident.steps_lost, state.published, *steps)
+        state.incident.steps_lost = max(state.incident.steps_lost, state.progress.published, *steps)
 
 
 def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
@@ -101,7 +101,7 @@ def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
     if (
         found.on
         or found.tries_recovery
-        or (found.ranks and not any(state.self_checks.get(number) for number in gone))
+        or (found.ranks and not any(state.protection.self_checks.get(number) for number in gone))
     ):
         return None
     return found.reason
@@ -109,7 +109,7 @@ def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
 
 def explain_loss(state: JobState, why: str) -> str:
     """Return why a failure is not recovered. The open incident notes if that is despite protection."""
-    if not protection(state).on and why != state.unrestorable:
+    if not protection(state).on and why != state.recovery.unrestorable:
         return f"protection is off ({why})"
     if state.incident is not None:
         state.incident.evidence[RECOVERY_FAILED] = why
@@ -122,12 +122,12 @@ def end_unprotected(state: JobState, why: str, now_s: float) -> None:
     reason = f"{death}; {explain_loss(state, why)}"
     count_lost_steps(state)
     state.close_incident(now_s, "unprotected")
-    state.end(state.last_exit_code or 1, reason, now_s)
+    state.end(state.recovery.last_exit_code or 1, reason, now_s)
 
 
 def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     """Record a failed self-check. It is logged once until it passes again."""
-    failing = state.self_checks.setdefault(event.worker, {})
+    failing = state.protection.self_checks.setdefault(event.worker, {})
     known = event.check in failing
     announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
     # Ranks run the same code, so a variable is usually a problem on all.
@@ -147,7 +147,7 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
 
 def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     """Record that a previously failed self-check passes again."""
-    failing = state.self_checks.get(event.worker, {})
+    failing = state.protection.self_checks.get(event.worker, {})
     if failing.pop(event.check, None) is None:
         return
     _note(state, event.worker, event.check, "")
@@ -166,8 +166,8 @@ def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
     fingerprint_seen(state, event)
     rank = state.rank_of(event.worker)
     if rank is not None and event.shard:
-        state.shards[rank] = event.shard
-    other = state.fingerprints.disagreement(event)
+        state.protection.shards[rank] = event.shard
+    other = state.protection.fingerprints.disagreement(event)
     if other is None:
         return
     text = (
@@ -178,9 +178,9 @@ def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
     body = {"about": "fingerprint", "text": text, "step": event.step, "ranks": [other.rank, event.rank]}
     state.log(text, "error")
     state.persist("note", body)
-    if not state.divergence and not state.config.observe:
+    if not state.protection.divergence and not state.config.observe:
         state.log("protection off: a replacement could copy corrupted state. Training continues", "error")
-    state.divergence = state.divergence or text
+    state.protection.divergence = state.protection.divergence or text
 
 
 def _note(state: JobState, worker: int, check: str, reason: str) -> None:

@@ -300,7 +300,7 @@ def _may_drill(state: JobState) -> bool:
         and bool(
             not found.state_differs or found.unrestorable or found.pending_ranks() or _cache_drill(state)
         )
-        and state.setup_over
+        and state.progress.setup_over
         and state.incident is None
         and not state.moves.by_rank
         and bool(state.spares())

@@ -23,7 +23,8 @@ from keepstep.core.job.restoring import (
     restore_failed,
 )
 from keepstep.core.state.incident import EXCEPTION, SCRIPT_ERROR, TRACEBACK
-from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import PendingExit
 
 GATHER_S = 3.0  # how long the other ranks have, after each exception, to raise one too
 MAX_RETRIES = 5
@@ -51,11 +52,11 @@ def advance_retries(state: JobState, now_s: float) -> None:
     retries = state.exception_retries
     if retries.decide_s is None:
         return
-    is_training = state.setup_over and not (
-        state.ending or state.stopping or state.finishing or state.checkpoints.last or state.announced_exits
+    is_training = state.progress.setup_over and not (
+        state.phase.is_past_training or state.checkpoints.last or state.recovery.announced_exits
     )
     is_complete = len(retries.pending) >= state.config.world_size
-    is_urgent = bool(state.incident or state.failure_report or state.gone())
+    is_urgent = bool(state.incident or state.recovery.failure_report or state.gone())
     if is_training and not (is_complete or is_urgent) and now_s < retries.decide_s:
         return
     errors = [
@@ -91,7 +92,7 @@ def _are_from_repetition(state: JobState, errors: Sequence[ExceptionRaised]) -> 
         return False
     # After a rollback, the incident is still open while new ranks start.
     started = next(generation for generation in reversed(state.generations) if generation.fresh)
-    repeating = set(incident.replacements.values()) - state.resumed - set(started.ranks)
+    repeating = set(incident.replacements.values()) - state.progress.resumed - set(started.ranks)
     return all(error.worker in repeating for error in errors)
 
 
@@ -104,7 +105,7 @@ def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: fl
     """Roll back or end the job, as for any rank that cannot be restored. The script's own error would recur then."""
     for error in errors:
         state.log(f"{state.name(error.worker)}: {error.summary}\n{error.traceback}".rstrip(), "error")
-        state.last_exit_code = error.exit_code
+        state.recovery.last_exit_code = error.exit_code
         reason = f"it raised an exception while it repeated step {error.step} ({error.summary})"
         failure = RestoreFailed(
             worker=error.worker, rank=state.member_ranks[error.worker], reason=reason, retry=False
@@ -126,13 +127,15 @@ def _ends_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float
     state.log(f"the retry has failed. The first error was in {name}\n{original.traceback}".rstrip(), "error")
     if state.incident is not None and all(victim.cause == EXCEPTION for victim in state.incident.victims):
         state.incident.evidence[SCRIPT_ERROR] = True
-    state.ending = PendingExit(
-        exit_code=original.exit_code,
-        reason=f"the script failed in {name} at step {original.step}: {original.summary}",
-        until_s=now_s + state.config.exit_wait_s,
-        awaits=errors[0].worker,
-        keeps_exit_code=True,
-        by="script",
+    state.lifecycle.begin_ending(
+        PendingExit(
+            exit_code=original.exit_code,
+            reason=f"the script failed in {name} at step {original.step}: {original.summary}",
+            until_s=now_s + state.config.exit_wait_s,
+            awaits=errors[0].worker,
+            keeps_exit_code=True,
+            by="script",
+        )
     )
     return True
 
@@ -181,5 +184,5 @@ def _retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> 
     first = errors[0]
     assert state.incident is not None
     state.incident.evidence.setdefault(TRACEBACK, first.traceback[-MAX_STORED_CHARACTERS:])
-    state.last_exit_code = first.exit_code
+    state.recovery.last_exit_code = first.exit_code
     state.log(f"a replacement retries step {first.step} once, after\n{first.traceback}".rstrip(), "warning")

@@ -27,18 +27,20 @@ LAST_COPY_FACTOR = 2.0  # a rollback costs more than a longer wait
 def ranks_stalled(state: JobState, event: RanksStalled, now_s: float) -> None:
     """Free a recovery from blocked survivors, or start one."""
     newest = state.newest
-    if newest is None or event.generation != newest.number or state.restarting:
+    if newest is None or event.generation != newest.number or state.lifecycle.restarting:
         return
-    if state.ending or state.stopping or state.finishing or state.checkpoints.last:
+    if state.phase.is_past_training or state.checkpoints.last:
         return
     # After the vote, a survivor's long call holds up nothing but the script itself.
-    awaits_votes = not (newest.fresh or state.moves.pending) and state.last_plan_generation != newest.number
+    awaits_votes = (
+        not (newest.fresh or state.moves.pending) and state.progress.last_plan_generation != newest.number
+    )
     if state.incident is not None and awaits_votes:
         _end_blocked_survivors(state, event, now_s)
-    if state.gone() or state.failure_report is not None or state.config.hang_timeout_s == 0:
+    if state.gone() or state.recovery.failure_report is not None or state.config.hang_timeout_s == 0:
         return
     _learn_harmless_stalls(state, event)
-    may_recover = state.setup_over and state.stalls.recovered_step != state.committed_steps()
+    may_recover = state.progress.setup_over and state.stalls.recovered_step != state.committed_steps()
     if may_recover and (_replace_stalled_gpus(state, event, now_s) or _reconnect(state, event, now_s)):
         assert state.incident is not None
         state.incident.evidence[STALL] = {"running_s": event.running_s}

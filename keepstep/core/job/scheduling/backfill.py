@@ -19,7 +19,7 @@ from keepstep.escaping import for_terminal
 
 def backfill_rejection(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
     """Return why a backfill request would be rejected, or None."""
-    if state.over is not None or state.ending is not None or state.stopping is not None or state.finishing:
+    if state.phase.is_past_training:
         return "the job is ending and no longer accepts backfill requests"
     if isinstance(event, BackfillAdded):
         if state.config.observe:
@@ -110,7 +110,7 @@ def reconcile_backfill(state: JobState, node: str, known: Mapping[int, int]) -> 
 
 def advance_backfill(state: JobState, now_s: float) -> None:
     """Start queued jobs on idle slots, and evict jobs from draining nodes."""
-    if state.incident is not None or not state.setup_over or not state.fill.jobs:
+    if state.incident is not None or not state.progress.setup_over or not state.fill.jobs:
         return
     for job in list(state.fill.by_slot.values()):
         if job.node in state.moves.draining:

@@ -36,6 +36,7 @@ from keepstep.core.job.scheduling.preemption import request_machine
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import DRAIN_PREFIX, NODE_GROUP, POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED
@@ -56,11 +57,11 @@ def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
     if rank in state.moves.by_rank:
         move = state.moves.by_rank[rank]
         return f"rank {rank} is already migrating (stage {move.stage.value}, reason: {move.reason})"
-    if state.over is not None or state.finishing:
+    if state.phase is JobPhase.OVER or state.lifecycle.finishing:
         return "the job has finished"
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
         return f"protection is off: {why}"
-    if state.restarting or state.newest is None or not state.setup_over:
+    if state.lifecycle.restarting or state.newest is None or not state.progress.setup_over:
         return f"the job is still in setup: ranks can be migrated from step {state.setup_steps} on"
     if state.config.observe:
         return "ranks cannot be migrated with --mode observe"
@@ -275,7 +276,7 @@ def advance_migrations(state: JobState, now_s: float) -> None:
         if migrations.switch_until_s is not None and now_s >= migrations.switch_until_s:
             _switch_timed_out(state, now_s)
         return
-    if not state.setup_over or state.incident is not None:
+    if not state.progress.setup_over or state.incident is not None:
         return
     if why := failed_check(state, SCRIPT):
         for rank in list(migrations.by_rank):
@@ -286,7 +287,9 @@ def advance_migrations(state: JobState, now_s: float) -> None:
             if rank not in migrations.by_rank:
                 _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s)
     for group in groups_to_reunite(state, now_s):
-        if plan := plan_migration(state, group, (), {*state.impaired, *state.links.slow}, now_s):
+        if plan := plan_migration(
+            state, group, (), {*state.node_health.impaired, *state.spare_pool.links.slow}, now_s
+        ):
             count_attempt(state, group, now_s)
             _assign_targets(state, plan, f"the node group of rank {group[0]}", now_s)
     advanced: set[int] = set()
@@ -309,8 +312,10 @@ def _switch_timed_out(state: JobState, now_s: float) -> None:
     if not state.transparent:
         force_switch(state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s")
         return
-    before, migrations.published_at_timeout = migrations.published_at_timeout, state.published
-    if before is None or state.published <= before + 1:  # the barrier of the switch publishes one step
+    before, migrations.published_at_timeout = migrations.published_at_timeout, state.progress.published
+    if (
+        before is None or state.progress.published <= before + 1
+    ):  # the barrier of the switch publishes one step
         migrations.switch_until_s = now_s + migrations.switch_timeout_s
         if before is None:
             state.log("the planned switch is waiting for the next optimizer.step()")
@@ -486,13 +491,13 @@ def _nodes_to_avoid(state: JobState, move: Migration) -> set[str]:
 
     Training continues meanwhile, so starting a worker on a healthy node beats a hot spare on one of these.
     """
-    if move.to or not state.impaired:
+    if move.to or not state.node_health.impaired:
         return set()
     whole = state.config.replace_unit == "node"
     together = [one for one in state.moves.by_rank.values() if one.unit == move.unit] if whole else [move]
     taken = [state.members.workers[one.target].node for one in together if one.target is not None]
     best = sorted(map(state.impairment, (*taken, *vacancies(state))))[: len(together)]
-    return {node for node in state.impaired if best and state.impairment(node) > best[-1]}
+    return {node for node in state.node_health.impaired if best and state.impairment(node) > best[-1]}
 
 
 def _spares_for_unit(state: JobState, move: Migration, spares: Sequence[Worker]) -> Sequence[Worker]:
@@ -521,7 +526,9 @@ def _switch_timeout_s(state: JobState) -> float:
     config = state.config
     if not config.scale_switch_timeout:
         return config.switch_timeout_s
-    workload = Workload(step_s=state.moves.step_timer.step_s, state_bytes=state.replicas.largest_bytes())
+    workload = Workload(
+        step_s=state.moves.step_timer.step_s, state_bytes=state.protection.replicas.largest_bytes()
+    )
     return replace(RULES["switch"], minimum_s=config.switch_timeout_s).timeout_s(workload)
 
 

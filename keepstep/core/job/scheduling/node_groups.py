@@ -84,7 +84,7 @@ def plan_recovery(
         return {}
     exit_by_s, start_by_s = _wait_limits_s(state, now_s)
     slowest = SlotReadiness.EXITING if now_s < exit_by_s else SlotReadiness.FREE
-    if state.start_failures >= state.config.start_failure_limit:
+    if state.restarts.start_failures >= state.config.start_failure_limit:
         slowest = SlotReadiness.STARTING
     if now_s >= start_by_s:
         slowest = SlotReadiness.WARM
@@ -111,7 +111,11 @@ def reserve_workers(
         *(_worker_of(state, rank) for rank in grouped),
         *map(workers.__getitem__, sorted(started)),
     ):
-        if not worker.active and worker.node in state.members.slots and worker.number not in state.in_place:
+        if (
+            not worker.active
+            and worker.node in state.members.slots
+            and worker.number not in state.recovery.in_place
+        ):
             count_slot_failure(state, worker, now_s, conclusive=worker.number in started)
     renew_budget(state, now_s)
     spares = {spare.number for spare in (*state.reserves(), *state.members.starting())}
@@ -237,7 +241,10 @@ def _open_slots(
     slots = [OpenSlot(spare.node, spare.slot, readiness, spare.number) for spare, readiness in spares]
     slots += (OpenSlot(node, slot, SlotReadiness.FREE) for node, slot in state.free_slots())
     slots += (OpenSlot(worker.node, worker.slot, SlotReadiness.EXITING) for worker in exiting)
-    taken, unusable = {*reserved, *state.moves.targets()}, state.suspected | state.moves.draining.keys()
+    taken, unusable = (
+        {*reserved, *state.moves.targets()},
+        state.node_health.suspected | state.moves.draining.keys(),
+    )
     found: OpenSlots = {}
     for slot in slots:
         place = (slot.node, slot.slot)
@@ -263,7 +270,7 @@ def _place_group(
     def cost(node: str) -> tuple[object, ...]:
         needed = len(group) - present[node]
         slowest_first = sorted(slot.readiness for slot in slots[node].values())[:needed][::-1]
-        links = (state.impairment(node), node in state.links.slow)
+        links = (state.impairment(node), node in state.spare_pool.links.slow)
         return needed, links, slowest_first, node != previous, preference(node), node
 
     fitting = [node for node in slots if present[node] + len(slots[node]) >= len(group)]

@@ -29,7 +29,7 @@ def spare_checked(state: JobState, event: SpareChecked, now_s: float) -> None:
     if not event.ok:
         _failed(state, worker, event.detail, now_s)
         return
-    state.spare_tests[worker.number] = SpareTest(passed_s=now_s, free_bytes=event.free_bytes)
+    state.spare_pool.tests[worker.number] = SpareTest(passed_s=now_s, free_bytes=event.free_bytes)
     if (worker.node, worker.slot) not in state.fill.by_slot:  # eviction would free the job's memory
         _check_memory(state, worker, now_s)
 
@@ -60,9 +60,9 @@ def enforce_memory_limit(state: JobState, worker: Worker, held_bytes: int) -> No
 
 def hot_spare_warmup_failed(state: JobState) -> None:
     """Count a failed warm-up, and stop warming up after several, because retries take CPU from the ranks."""
-    state.warmup_failures += 1
-    if state.warmup_failures >= state.config.start_failure_limit:
-        what = f"the last {state.warmup_failures} spares failed during warm-up"
+    state.spare_pool.warmup_failures += 1
+    if state.spare_pool.warmup_failures >= state.config.start_failure_limit:
+        what = f"the last {state.spare_pool.warmup_failures} spares failed during warm-up"
         _stay_warm(state, "spare_rehearsal", f"{what}: from now on spares stay warm, in keepstep.init()")
 
 
@@ -74,8 +74,8 @@ def rank_was_read(state: JobState) -> None:
 
 def _stay_warm(state: JobState, about: str, text: str) -> None:
     """Stop spares from building a model before they have a rank. Logged once."""
-    if not state.spares_stay_warm:
-        state.spares_stay_warm = True
+    if not state.spare_pool.stays_warm:
+        state.spare_pool.stays_warm = True
         state.persist("note", {"about": about, "text": text})
         state.log(text, "warning")
 
@@ -84,38 +84,40 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
     """Record a bandwidth result. A node's spares fail after two slow results, to different nodes if possible."""
     minimum = state.config.min_link_bytes_per_s
     if not event.detail and event.bytes_per_s >= minimum:
-        state.links.slow.pop(event.node, None)
-        state.links.good.add(event.node)
+        state.spare_pool.links.slow.pop(event.node, None)
+        state.spare_pool.links.good.add(event.node)
         return
-    if event.detail and {event.node, event.to} & state.suspected:
-        state.links.due_s.pop(event.node, None)  # an unreachable agent says nothing about the spare
+    if event.detail and {event.node, event.to} & state.node_health.suspected:
+        state.spare_pool.links.due_s.pop(
+            event.node, None
+        )  # an unreachable agent says nothing about the spare
         return
     found = event.detail or f"reaches {event.to} at only {size(event.bytes_per_s)}/s"
-    state.links.good.discard(event.node)
-    slow = state.links.slow.setdefault(event.node, [])
+    state.spare_pool.links.good.discard(event.node)
+    slow = state.spare_pool.links.slow.setdefault(event.node, [])
     slow.append(event.to)
     if len(slow) < MEASUREMENTS_UNTIL_FAILURE:
         _measure(state, event.node, now_s, again=True)
         return
-    del state.links.slow[event.node]
-    for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_tests]:
+    del state.spare_pool.links.slow[event.node]
+    for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_pool.tests]:
         _failed(state, worker, f"its node {found} (at least {size(minimum)}/s is required)", now_s)
 
 
 def state_size_learned(state: JobState, now_s: float) -> None:
     """Fail the spares that lack the memory for a rank's state, now that its size is known."""
     for worker in state.spares():
-        if worker.number in state.spare_tests:
+        if worker.number in state.spare_pool.tests:
             _check_memory(state, worker, now_s)
 
 
 def advance_checks(state: JobState, now_s: float) -> None:
     """Request the self-tests that are due, and fail spares that do not answer."""
     every_s, config = state.config.spare_check_s, state.config
-    for number, result in list(state.spare_tests.items()):
+    for number, result in list(state.spare_pool.tests.items()):
         worker = state.members.workers[number]
         if worker.stage is not WorkerStage.IDLE and worker.stage is not WorkerStage.STARTING:
-            del state.spare_tests[number]
+            del state.spare_pool.tests[number]
         elif result.asked_s is not None:
             if now_s >= result.asked_s + config.spare_check_timeout_s:
                 _failed(state, worker, f"no response within {config.spare_check_timeout_s:.0f} s", now_s)
@@ -131,8 +133,8 @@ def passed_all_checks(state: JobState, worker: Worker) -> bool:
 
     This is for display only. A vacant rank does not wait for the bandwidth measurement.
     """
-    measured = worker.node in state.links.good or not state.member_nodes() - {worker.node}
-    return measured or worker.number not in state.spare_tests
+    measured = worker.node in state.spare_pool.links.good or not state.member_nodes() - {worker.node}
+    return measured or worker.number not in state.spare_pool.tests
 
 
 def check_deadlines(state: JobState) -> list[float | None]:
@@ -142,7 +144,7 @@ def check_deadlines(state: JobState) -> list[float | None]:
         result.passed_s + config.spare_check_s
         if result.asked_s is None
         else result.asked_s + config.spare_check_timeout_s
-        for number, result in state.spare_tests.items()
+        for number, result in state.spare_pool.tests.items()
         if result.asked_s is not None
         or (config.spare_check_s and state.members.workers[number].stage is WorkerStage.IDLE)
     ]
@@ -150,7 +152,7 @@ def check_deadlines(state: JobState) -> list[float | None]:
 
 def _check_memory(state: JobState, worker: Worker, now_s: float) -> bool:
     """Fail a spare without enough free memory for a rank's state. A hot spare has already allocated it."""
-    result, needed = state.spare_tests[worker.number], state.replicas.largest_bytes()
+    result, needed = state.spare_pool.tests[worker.number], state.protection.replicas.largest_bytes()
     if worker.readiness == "hot" or not result.free_bytes or result.free_bytes >= needed:
         return True
     found = f"{size(result.free_bytes)} of memory is free, but a rank's state needs {size(needed)}"
@@ -160,13 +162,13 @@ def _check_memory(state: JobState, worker: Worker, now_s: float) -> bool:
 
 def _measure(state: JobState, node: str, now_s: float, *, again: bool = False) -> None:
     """Measure from a spare's node to a connected node with ranks, once per self-test interval."""
-    if not again and now_s < state.links.due_s.get(node, now_s):
+    if not again and now_s < state.spare_pool.links.due_s.get(node, now_s):
         return
-    others = sorted(state.member_nodes() - {node} - state.suspected)
+    others = sorted(state.member_nodes() - {node} - state.node_health.suspected)
     if not others:
         return
-    state.links.due_s[node] = now_s + (state.config.spare_check_s or float("inf"))
-    tried = len(state.links.slow.get(node, ()))
+    state.spare_pool.links.due_s[node] = now_s + (state.config.spare_check_s or float("inf"))
+    tried = len(state.spare_pool.links.slow.get(node, ()))
     to = others[(sum(map(ord, node)) + tried) % len(others)]
     state.actions.append(MeasureLink(node=node, to=to))
 
@@ -174,7 +176,7 @@ def _measure(state: JobState, node: str, now_s: float, *, again: bool = False) -
 def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
     """Kill a spare that failed a check, and quarantine its slot after the second failure."""
     where = f"slot {worker.slot} of {worker.node}"
-    state.spare_tests.pop(worker.number, None)
+    state.spare_pool.tests.pop(worker.number, None)
     body = {"worker": worker.number, "node": worker.node, "slot": worker.slot, "reason": found}
     if state.config.observe:
         text = f"spare worker {worker.number} ({where}) failed its self-test: {found}"
@@ -195,5 +197,5 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
             "error",
         )
     state.kill(worker.number, f"it failed its self-test: {found}")
-    if not state.restarting:
+    if not state.lifecycle.restarting:
         refill_later(state, now_s)

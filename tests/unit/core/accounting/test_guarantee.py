@@ -132,7 +132,7 @@ def test_usage_error_is_unsupported_only_during_setup() -> None:
 
 def same_failure(status: int) -> Job:
     job = training(spares=3)
-    while job.machine.state.over is None:
+    while job.machine.state.lifecycle.over is None:
         job.die(job.generation.ranks[1], status, step=5, published=5)
         job.advance_time(0.5)
     return job
@@ -157,7 +157,7 @@ def test_crashes_of_restored_workers_alone_stay_supported() -> None:
 
 def test_repeated_failure_on_one_slot_stays_supported() -> None:
     job = training(spares=0)
-    while job.machine.state.over is None:
+    while job.machine.state.lifecycle.over is None:
         job.die(job.generation.ranks[1], -11, step=5, published=5)
         job.advance_time(0.5)
         for worker in job.machine.state.members.alive():

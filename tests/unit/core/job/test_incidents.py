@@ -192,7 +192,7 @@ def test_late_recovery_plan_does_not_roll_back_published_steps() -> None:
     report_plan(job, 0, 5)
     job.send(Progressed(worker=0, generation=1, step=7, published=7))
     report_plan(job, 2, 5)  # the same plan, from a slow node
-    assert job.machine.state.published == 7 and "are lost" not in job.log_text()
+    assert job.machine.state.progress.published == 7 and "are lost" not in job.log_text()
 
 
 def test_differing_replicas_are_reported() -> None:

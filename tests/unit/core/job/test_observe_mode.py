@@ -25,7 +25,7 @@ def test_lost_spare_node_is_recorded_once() -> None:
         incident["would"]["text"] == "would declare node c lost; no rank is affected"
         and not incident["victims"]
     )
-    assert incident["resolution"] == "observed" and job.machine.state.over is None
+    assert incident["resolution"] == "observed" and job.machine.state.lifecycle.over is None
 
 
 def test_lost_node_is_recorded_with_the_intended_replacements() -> None:

@@ -90,11 +90,11 @@ def test_job_starts_on_fewer_nodes_after_the_wait():
 def test_job_never_starts_below_the_minimum():
     job = ElasticJob(joined=1)
     job.advance_time(601)
-    assert job.state.over.exit_code == 75 and "1 of 2 nodes" in job.state.over.reason
+    assert job.state.lifecycle.over.exit_code == 75 and "1 of 2 nodes" in job.state.lifecycle.over.reason
 
 
 def test_model_aware_job_needs_a_checkpoint_directory():
-    assert "--nnodes 2:4 needs --checkpoint-dir" in ElasticJob(spec=None).state.over.reason
+    assert "--nnodes 2:4 needs --checkpoint-dir" in ElasticJob(spec=None).state.lifecycle.over.reason
 
 
 def test_shrinking_costs_no_step_and_no_restart_budget():
@@ -132,7 +132,7 @@ def test_job_below_the_minimum_ends_like_a_fixed_one():
     lose(job, 3, 1)
     lose(job, 2, 600)
     emergency_save(job)
-    assert job.state.over.exit_code == 75
+    assert job.state.lifecycle.over.exit_code == 75
 
 
 def test_failed_emergency_save_counts_the_steps_since_the_last_checkpoint():
@@ -274,7 +274,7 @@ def serve(job, step):
         emergency_save(job, step)
     elif state.members.starting() or any(w.stage is WorkerStage.ENDING for w in state.members.alive()):
         job.start_ranks()
-    elif not state.restarting and not state.gone():
+    elif not state.lifecycle.restarting and not state.gone():
         job.resume_all(step)
         job.train(step)
         if checkpoints.request:

@@ -53,7 +53,7 @@ def test_script_exception_ends_the_job_with_the_workers_code() -> None:
 def test_script_failure_reports_its_step_and_the_published_step() -> None:
     job = training(published=5)
     job.send(ScriptFailed(worker=1, summary="ValueError: no", traceback="...", step=9, published=8))
-    assert job.machine.state.published == 8
+    assert job.machine.state.progress.published == 8
     [end] = of(EndJob, job.die(1, status=1))
     assert "at step 9: ValueError: no" in end.reason
 

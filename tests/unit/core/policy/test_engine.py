@@ -134,7 +134,7 @@ def test_xid_95_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone(
 
 def test_rank_without_a_replica_is_not_rebuilt() -> None:
     job = cluster()
-    job.machine.state.shards.update({0: "a", 1: "b"})
+    job.machine.state.protection.shards.update({0: "a", 1: "b"})
     job.send(xid(95))
     [decision] = decisions(job)
     assert decision["did"] == "alert" and "no live replica" in decision["refused"]

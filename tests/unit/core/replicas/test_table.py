@@ -202,7 +202,7 @@ def test_summary_is_not_logged_during_a_restart() -> None:
     *first, last = job.generation.ranks
     for rank in range(len(first)):
         job.send(StateDescribed(**{**fields(described(rank, 0)), "worker": first[rank]}))  # type: ignore[arg-type]
-    job.machine.state.restarting = True
+    job.machine.state.lifecycle.restart()
     job.send(StateDescribed(**{**fields(described(2, 0)), "worker": last}))  # type: ignore[arg-type]
     assert "state: " not in job.log_text()
 
@@ -214,7 +214,7 @@ def test_table_is_restored_from_the_ledger() -> None:
     describe_all_ranks(job)
     entries = of(Persist, job.past)
     resumed = JobMachine.resume(job.machine.config, entries)
-    assert resumed.state.replicas.complete
+    assert resumed.state.protection.replicas.complete
     past = past_replicas((entry.kind, entry.body) for entry in entries)
     assert past["complete"]
     assert past["shards"][0]["nodes"] == ["a", "b"]
@@ -223,7 +223,7 @@ def test_table_is_restored_from_the_ledger() -> None:
 def test_restart_and_non_members_contribute_nothing_to_the_table() -> None:
     job = of_two_nodes()
     describe_all_ranks(job)
-    job.machine.state.restarting = True
+    job.machine.state.lifecycle.restart()
     assert job.machine.replicas()["least_copies"] == 0
     job = Job(JobMachine(JobConfig(world_size=3, spares=1)))
     job.send(StateDescribed(**{**fields(described(0, 0)), "worker": 77}))  # type: ignore[arg-type]

@@ -26,7 +26,7 @@ def resuming(progress, spec=SPEC):
 
 def report(job, *outcomes, ahead=None):
     for worker, outcome in zip(job.generation.ranks, outcomes, strict=True):
-        assert not job.state.restarting
+        assert not job.state.lifecycle.restarting
         event = OwnCheckpointChecked(worker=worker, outcome=outcome, path="last.pt", updates_ahead=ahead)
         job.send(event)
         job.send(event)  # as after a reconnect
@@ -55,7 +55,7 @@ def test_all_ranks_follow_one_choice(outcomes):
     job = resuming(KILLED)
     report(job, *outcomes, ahead=20)
     if set(outcomes) == {"unaffected"}:
-        assert not job.state.restarting
+        assert not job.state.lifecycle.restarting
         return
     job.find(SNAPSHOT, progress=KILLED).start_ranks()
     uses_own = "loaded" in outcomes and "unusable" not in outcomes
@@ -116,15 +116,15 @@ def test_script_that_leaves_early_starts_again_once_if_it_resumes(progress, outc
     if outcome == "loaded":
         assert not job.find(SNAPSHOT).start_ranks().generation.checkpoint
         leave(job, 5)
-    assert job.state.over.exit_code == 0
+    assert job.state.lifecycle.over.exit_code == 0
 
 
 @pytest.mark.parametrize(("progress", "step"), [(KILLED, 130), (STOPPED, 101), (FINISHED, 100), (None, 100)])
 def test_other_exits_end_the_job(progress, step):
-    assert leave(resuming(progress).start_ranks(), step).state.over
+    assert leave(resuming(progress).start_ranks(), step).state.lifecycle.over
 
 
 def test_exit_on_a_signal_ends_the_job():
     job = resuming(KILLED).start_ranks()
     job.send(SignalDeferred(worker=0, signal="SIGUSR1", has_handler=True))
-    assert leave(job, 105).state.over
+    assert leave(job, 105).state.lifecycle.over

@@ -207,7 +207,7 @@ def test_silent_node_is_kept_if_any_probe_reaches_it() -> None:
         job.advance_time(1.0)
     job.send(HeartbeatResumed(node="b"))
     assert job.generation.number == 0 and not job.persisted("incident")
-    assert not job.machine.state.suspected
+    assert not job.machine.state.node_health.suspected
 
 
 @pytest.mark.parametrize(

@@ -190,7 +190,7 @@ def test_required_protection_ends_a_job_whose_rank_cannot_be_restored() -> None:
     job = training(require_protection=True)
     pass_census(job)
     finish_drill(job, "unrestorable", "the mirror holds other values")
-    ending = job.machine.state.over
+    ending = job.machine.state.lifecycle.over
     assert ending.exit_code == EXIT_UNPROTECTED and "the mirror holds other values" in ending.reason
 
 

@@ -244,7 +244,7 @@ def test_job_restart_waits_for_evictions() -> None:
     job = training(spares=1)
     add(job)
     state = job.machine.state
-    state.setup_over = False
+    state.progress.setup_over = False
     assert of(StopBackfill, die(job, 1))
     for worker in (0, 2, 3):
         job.die(worker)
@@ -265,7 +265,7 @@ def test_hot_spare_over_the_memory_limit_is_replaced_by_a_warm_one() -> None:
     sent = job.send(WorkerIdle(worker=4, readiness="warm"))
     assert not of(StandBy, sent) and of(StartBackfill, add(job)), "a warm spare's slot is idle too"
     entries = [action for action in job.past if isinstance(action, Persist)]
-    assert JobMachine.resume(job.machine.config, entries).state.spares_stay_warm
+    assert JobMachine.resume(job.machine.config, entries).state.spare_pool.stays_warm
 
 
 def test_a_hot_spare_within_its_limit_stays() -> None:

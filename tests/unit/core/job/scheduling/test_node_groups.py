@@ -49,7 +49,7 @@ def settle(job: Job) -> str:
             )
             job.send(MigrationTargetReady(worker=target, rank=rank, bytes=1, seconds=0.1))
         if not state.gone():
-            job.resume_all(step := state.published + 1)
+            job.resume_all(step := state.progress.published + 1)
             job.send(
                 Progressed(
                     worker=job.generation.ranks[0],

@@ -57,7 +57,7 @@ def test_failed_self_test_kills_the_worker_and_starts_one_on_another_slot() -> N
     job.die(number)
     (start,) = of(StartWorker, job.advance_time(5))
     assert start.slot == 3, "a slot without a failure comes first"
-    assert job.machine.state.start_failures == 0, "a failed self-test is not a start failure"
+    assert job.machine.state.restarts.start_failures == 0, "a failed self-test is not a start failure"
 
 
 def test_second_failure_quarantines_the_slot_across_controller_restarts() -> None:
@@ -208,7 +208,7 @@ def test_spares_stay_warm_after_three_failed_warm_ups() -> None:
     job.die(1)
     job.advance_time(0.1)
     assert job.generation.ranks == (0, number), "a warm spare can still take a rank"
-    assert JobMachine.resume(job.machine.config, of(Persist, job.past)).state.spares_stay_warm
+    assert JobMachine.resume(job.machine.config, of(Persist, job.past)).state.spare_pool.stays_warm
 
 
 def test_hot_spare_resets_warm_up_failures_and_idle_deaths_do_not_count() -> None:

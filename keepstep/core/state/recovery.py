@@ -1,0 +1,117 @@
+"""The ranks' progress, the failures that interrupt it, and the restarts that they have cost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+# An hour keeps restart overhead small, and the step count shows that the time was spent training.
+HEALTHY_S = 3600.0
+HEALTHY_STEPS = 100
+
+
+@dataclass(slots=True, kw_only=True)
+class TrainingProgress:
+    """The state of `keepstep.core.job.progress`.
+
+    Attributes:
+        published: The most steps that a member has published.
+        published_before: After a controller restart, `published` as recorded with the newest generation.
+        setup_over: Whether the ranks are far enough that a lost one is replaced, instead of restarting all.
+        resumed: The members that have resumed training in the newest generation.
+        last_plan_generation: The newest generation whose recovery plan is known.
+    """
+
+    published: int = 0
+    published_before: int | None = None
+    setup_over: bool = False
+    resumed: set[int] = field(default_factory=set)
+    last_plan_generation: int = -1
+
+    def restart_from(self, step: int) -> None:
+        """Note that all ranks run their setup again, and then continue from `step`."""
+        self.published = step
+        self.setup_over = False
+
+    def generation_started(self) -> None:
+        self.published_before = None
+        self.resumed = set()
+
+
+@dataclass(slots=True, kw_only=True)
+class FailureReport:
+    """The first failure report for the newest generation, to be acted on at `until_s`.
+
+    `failed_s` is when the failure happened. It can be long before `seen_s` if the controller was down.
+    """
+
+    worker: int
+    reason: str
+    failed_s: float
+    seen_s: float
+    until_s: float
+
+
+@dataclass(slots=True, kw_only=True)
+class RecoveryState:
+    """The failures of workers that the controller has yet to answer, and those that it counts.
+
+    Attributes:
+        gather_until_s: How long to wait for further deaths, so that one generation replaces them all.
+        same_failures: How often a failure has occurred, by its rank, step and kind.
+        last_exit_code: The job's exit code if the latest failure cannot be repaired.
+        awaited: The stopped workers that hold a shard's last copy.
+        announced_exits: By worker that is about to exit, its `ScriptEnded.refusal`.
+        in_place: By survivor that has exited, its successor on the same slot.
+        in_place_until_s: How long such a successor waits for a killed worker to leave the slot.
+        unrestorable: Why no worker can restore a vacant rank.
+    """
+
+    failure_report: FailureReport | None = None
+    gather_until_s: float | None = None
+    same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
+    last_exit_code: int = 1
+    awaited: set[int] = field(default_factory=set)
+    announced_exits: dict[int, str] = field(default_factory=dict)
+    in_place: dict[int, int | None] = field(default_factory=dict)
+    in_place_until_s: float = 0.0
+    unrestorable: str | None = None
+
+    def dismiss_report(self) -> None:
+        self.failure_report = None
+
+    def ranks_discarded(self) -> None:
+        self.failure_report = None
+        self.gather_until_s = None
+
+    def generation_started(self) -> None:
+        self.failure_report = None
+        self.gather_until_s = None
+        self.unrestorable = None
+
+
+@dataclass(slots=True, kw_only=True)
+class Restarts:
+    """Restart counts: `total` over the job's lifetime, and `counted` toward `max_restarts`.
+
+    `last_s` and `last_step` are the time and the published steps at the most recent restart.
+    """
+
+    total: int = 0
+    counted: int = 0
+    last_s: float = 0.0
+    last_step: int = 0
+    last_recovery: int | None = None  # the generation that the newest counted workers were started for
+    start_failures: int = 0  # consecutive workers that died while starting
+
+    def forget(self, step: int, now_s: float) -> None:
+        """Reset the count after a long period of healthy training."""
+        if now_s >= self.last_s + HEALTHY_S and step >= self.last_step + HEALTHY_STEPS:
+            self.counted = 0
+
+    def note(self, step: int, now_s: float) -> None:
+        """Count a restart that happened with `step` steps published."""
+        self.total += 1
+        self.counted += 1
+        self.last_s = now_s
+        self.last_step = step
