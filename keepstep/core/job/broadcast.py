@@ -24,7 +24,6 @@ INTERVAL_S = 0.1
 def start_generation(state: JobState, generation: Generation, reason: str, now_s: float) -> None:
     """Persist a new generation, then announce it."""
     before = state.newest
-    state.moves.pending = state.moves.pending and generation.planned
     body = {**generation_to_body(generation), "reason": reason, "published": state.progress.published}
     if generation.fresh and state.checkpoints.loaded_size:
         body["saved_world_size"] = state.checkpoints.loaded_size
@@ -36,11 +35,6 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     state.all_members.update(replacements.values())
     for number in replacements.values():
         state.members.workers[number].stage = WorkerStage.RUNNING
-    state.progress.generation_started()
-    state.recovery.generation_started()
-    state.stop_waiting()
-    state.members.launch.idle_until_s = None
-    state.resize.short_since_s = None
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
@@ -80,8 +74,8 @@ def build_announcement(state: JobState, reason: str) -> Announce:
 
 def update_joined_agent(state: JobState, node: str, now_s: float) -> None:
     """Bring an agent that has just joined up to date."""
-    if state.broadcast.protected is not None:
-        state.actions.append(SetProtected(protected=state.broadcast.protected, node=node))
+    if state.protection.announced is not None:
+        state.actions.append(SetProtected(protected=state.protection.announced, node=node))
     if not _has_generation_to_send(state):
         return
     update_mirrors(state, now_s)

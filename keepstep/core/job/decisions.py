@@ -151,7 +151,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += watch_deadlines(state, now_s) if state.node_health.suspected else []
-    deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
+    deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += resize_deadlines(state, now_s)
     due = [
@@ -432,13 +432,8 @@ def _describe_unreachable(state: JobState) -> str:
 def _refill(state: JobState, now_s: float) -> None:
     """Start spares up to the configured number, once training has resumed."""
     config = state.config
-    if (
-        state.spare_pool.refill_at_s is None
-        or now_s < state.spare_pool.refill_at_s
-        or state.incident is not None
-    ):
+    if state.incident is not None or not state.spare_pool.take_due_refill(now_s):
         return
-    state.spare_pool.refill_at_s = None
     if config.transparent and not state.members.launch.mode and not state.progress.setup_over:
         return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
     if state.restarts.start_failures >= config.start_failure_limit:

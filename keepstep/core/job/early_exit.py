@@ -44,7 +44,5 @@ def postpone_exit(state: JobState, early_exit: EarlyExit) -> None:
     checkpoints.loading = set()
     state.lifecycle.restart()
     state.lifecycle.cancel_finishing()
-    state.finish.final_step = 0
-    state.finish.cut_short = {}
     state.lifecycle.cancel_ending()
-    state.finish.status_until_s = None
+    state.finish.cancel()

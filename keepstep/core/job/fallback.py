@@ -71,12 +71,5 @@ def forget_protected_start(state: JobState) -> None:
     launch.init_called = False
     launch.relaunching = True
     launch.runs_only_script = True
-    state.generations.clear()
-    state.invalidate_members()
-    state.lifecycle.restart()
-    state.checkpoints.loading = set()
-    state.recovery.dismiss_report()
-    state.stop_waiting()
-    state.members.launch.idle_until_s = None
-    state.broadcast.known = None
-    state.broadcast.due_s = None
+    launch.idle_until_s = None
+    state.forget_generations()

@@ -36,7 +36,8 @@ def observe(state: JobState, now_s: float, *, held: bool) -> None:
         and not held
         and now_s >= state.recovery.failure_report.until_s
     ):
-        failure_report, state.recovery.failure_report = state.recovery.failure_report, None
+        failure_report = state.recovery.failure_report
+        state.recovery.dismiss_report()
         lost = [node.name for node in state.suspects() if node.loss_logged and state.has_members(node.name)]
         if lost:  # already reported as a separate incident
             if gone:

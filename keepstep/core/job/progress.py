@@ -149,7 +149,7 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
         places = state.member_ranks
         state.incident.record_resumed({number: places[number] for number in members}, now_s)
     state.progress.resumed.update(members)
-    state.restarts.start_failures = 0
+    state.restarts.forget_start_failures()
     if len(state.progress.resumed) < len(state.newest.ranks):
         return  # the common case, reached once per rank
     if not state.progress.resumed.issuperset(state.newest.ranks) or state.gone():

@@ -46,7 +46,7 @@ def advance_resize(state: JobState, now_s: float) -> None:
         )
         state.end(EXIT_USAGE, reason, now_s, by="usage")
     elif last is not None and last.shrinks and last.outcome:
-        state.checkpoints.last = None
+        state.checkpoints.clear_last_save()
         if not (state.lifecycle.ending or state.lifecycle.restarting or state.lifecycle.finishing):
             _restart(state, last.reason, now_s)
     elif state.resize.save is not None:
@@ -146,7 +146,8 @@ def _advance_growth_save(state: JobState, growth: GrowthSave, now_s: float) -> N
 
 
 def _cancel_growth(state: JobState, growth: GrowthSave, why: str) -> None:
-    state.resize.save = state.checkpoints.request = None
+    state.resize.save = None
+    state.checkpoints.clear_request()
     state.log(f"the job does not grow now: {why}", "warning")
     if growth.name:
         _release(state, growth.name)
@@ -154,15 +155,15 @@ def _cancel_growth(state: JobState, growth: GrowthSave, why: str) -> None:
 
 def growth_save_started(state: JobState, event: CheckpointStarted) -> None:
     """Note that the ranks have paused to grow, and release them if that is no longer planned."""
-    growth, save = state.resize.save, state.checkpoints.saves.get(event.name)
-    if save is not None:
-        save.trigger = RESIZE
+    growth = state.resize.save
+    state.checkpoints.set_trigger(event.name, RESIZE)
     if event.name == state.resize.released:
         return  # resent by its agent
     if growth is None:
         _release(state, event.name)
     else:
-        growth.name, state.checkpoints.request = event.name, None
+        growth.name = event.name
+        state.checkpoints.clear_request()
 
 
 def _release(state: JobState, name: str) -> None:

@@ -137,7 +137,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             node.since_s = UNDATED
             state.link(node, AgentConnectionState.DISCONNECTED)  # until it joins again
             state.members.apply_labels(node)
-            state.resize.failed_sizes.clear()
+            state.resize.node_joined()
         case "shrinking":
             state.checkpoints.last = LastSave(
                 exit_code=0,

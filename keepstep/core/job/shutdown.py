@@ -58,7 +58,7 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
         end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
         return
     state.lifecycle.cancel_ending()
-    state.recovery.last_exit_code = code
+    state.recovery.script_failed(code)
     if state.incident is None:
         incident = state.open_incident("death", ending.reason, now_s, None, None)
         incident.evidence[SCRIPT_ERROR] = ending.by == "script"
@@ -253,7 +253,7 @@ def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
     elif worker.active:
         state.log(f"{state.name(event.worker)}: {event.message}", "warning")
         if worker.stage is WorkerStage.STARTING:
-            state.restarts.start_failures += 1
+            state.restarts.count_start_failure()
         elif worker.stage is WorkerStage.IDLE:
             hot_spare_warmup_failed(state)
         state.kill(event.worker, event.message)
@@ -269,6 +269,4 @@ def script_ended(state: JobState, event: ScriptEnded, now_s: float) -> None:
         return
     worker.step = max(worker.step, event.step)
     advance_published(state, event.worker, event.published)
-    state.recovery.announced_exits[event.worker] = event.refusal
-    if state.recovery.failure_report is not None:
-        state.recovery.failure_report.until_s = now_s + state.config.exit_wait_s
+    state.recovery.expect_exit(event.worker, event.refusal, now_s + state.config.exit_wait_s)

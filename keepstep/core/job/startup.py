@@ -65,7 +65,7 @@ def restart_all_ranks(
     if counted:  # with checkpoints, only a job that gets past this step counts as healthy again
         state.restarts.note(state.progress.published if state.config.checkpoints else 0, now_s)
     if state.transparent:
-        state.restarts.start_failures = 0  # those of spares may be due to the sandbox
+        state.restarts.forget_start_failures()  # those of spares may be due to the sandbox
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
@@ -112,7 +112,7 @@ def restart_with_size(state: JobState, size: int, reason: str, now_s: float, gra
 def try_another_size(state: JobState, reason: str, now_s: float) -> None:
     """Give up a size at which the script does not start. If no other fits on the nodes, wait for more."""
     failed = state.config.world_size
-    state.resize.failed_sizes.add(failed)
+    state.resize.size_failed(failed)
     state.log(reason, "error")
     why = f"the script does not start on {describe_size(state, failed)}"
     restart_with_size(state, largest_size(state) or state.resize.trained_size, why, now_s)
@@ -129,7 +129,7 @@ def _has_its_nodes(state: JobState, now_s: float) -> bool:
             restart_with_size(state, size, "no further node has joined", now_s)
             return True
         if size:
-            state.checkpoints.search = None
+            state.checkpoints.cancel_search()
             state.members.launch.idle_until_s = None
             wait_for(state, "more nodes to join", now_s, times_out=False, skip_first_log=True)
             return False
@@ -181,8 +181,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
             generation = fresh_generation(
                 state.generations, numbers, store, checkpoint, own_saves_since(state, checkpoint)
             )
-            saved_size = size if checkpoint is None else checkpoint.world_size
-            state.checkpoints.loaded_size = 0 if saved_size == size else saved_size
+            state.checkpoints.note_loaded_size(checkpoint, size)
             record_resize(state, generation)
             reason = f"{size} workers are ready: all ranks start at step {generation.start_step}"
             start_generation(state, generation, reason, now_s)
@@ -191,7 +190,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")
             if state.transparent:
-                state.spare_pool.refill_at_s = now_s
+                state.spare_pool.schedule_refill(now_s)
         return
     state.members.launch.idle_until_s = None
     alive = state.members.alive_count()

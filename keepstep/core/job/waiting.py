@@ -60,4 +60,4 @@ def waiting_deadlines(state: JobState) -> list[float | None]:
 def refill_later(state: JobState, now_s: float) -> None:
     """Schedule starting new spares, which happens only after training has resumed."""
     if state.spare_pool.refill_at_s is None:
-        state.spare_pool.refill_at_s = now_s + state.config.refill_delay_s
+        state.spare_pool.schedule_refill(now_s + state.config.refill_delay_s)

@@ -49,6 +49,9 @@ class SharedSignals:
     def mark_handled(self, symptom: Symptom, node: str, at_s: float) -> None:
         self.handled_s.setdefault(node, {}).setdefault(symptom, at_s)
 
+    def forget_handled(self, node: str) -> None:
+        self.handled_s.pop(node, None)
+
     def nodes(self, symptom: Symptom) -> Mapping[str, tuple[float, float]]:
         """Return the nodes that report the symptom, with the times of their first and last report."""
         return self._reports_s.get(symptom, {})

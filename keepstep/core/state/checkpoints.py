@@ -249,6 +249,27 @@ class CheckpointState:
         self._serial = max(self._serial + 1, int(now_s * 1000))
         return self._serial
 
+    def cancel_search(self) -> None:
+        self.search = None
+
+    def clear_request(self) -> None:
+        self.request = None
+
+    def clear_last_save(self) -> None:
+        self.last = None
+
+    def set_trigger(self, name: str, trigger: str) -> None:
+        """Record what a save is for, unless it is already over."""
+        if name in self.saves:
+            self.saves[name].trigger = trigger
+
+    def note_loaded_size(self, checkpoint: StoredCheckpoint | None, world_size: int) -> None:
+        """Remember the size that saved the checkpoint, if the ranks are about to load it with another."""
+        if checkpoint is None or checkpoint.world_size == world_size:
+            self.loaded_size = 0
+        else:
+            self.loaded_size = checkpoint.world_size
+
     def close(self, name: str, *, committed: bool) -> None:
         """Forget a save, except for its outcome."""
         self.saves.pop(name, None)

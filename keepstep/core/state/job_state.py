@@ -6,7 +6,7 @@ Events are applied in `keepstep.core.job` and decisions are made in `keepstep.co
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, Literal
@@ -42,7 +42,7 @@ from keepstep.core.state.node_groups import NodeGroups
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeHealth, NodeState
 from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.protection import ProtectionState
-from keepstep.core.state.recovery import RecoveryState, Restarts, TrainingProgress
+from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
 from keepstep.core.state.resizing import ResizeState
 from keepstep.core.state.spares import SparePool
 from keepstep.core.state.verification import Verification
@@ -92,8 +92,10 @@ class BroadcastState:
     known: Announce | None = None
     next_s: float = 0.0  # earliest next broadcast, except for a new generation
     due_s: float | None = None
-    protected: bool | None = None  # the last `SetProtected`; None before the first
-    unreplicated: frozenset[int] | None = None  # the ranks without a replica; None while unknown
+
+    def forget(self) -> None:
+        self.known = None
+        self.due_s = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -128,7 +130,7 @@ class JobState:
     ledger_lost: bool = False
 
     # Training and recovery
-    progress: TrainingProgress = field(default_factory=TrainingProgress)
+    progress: ProgressState = field(default_factory=ProgressState)
     recovery: RecoveryState = field(default_factory=RecoveryState)
     restarts: Restarts = field(default_factory=Restarts)
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
@@ -163,6 +165,7 @@ class JobState:
     _cache: _QueryCache = field(default_factory=_QueryCache)
 
     def __post_init__(self) -> None:
+        self.members.ranks_per_node = self.config.ranks_per_node
         self.policy = PolicyEngine(self.config.policy)
         self.protection = ProtectionState(replicas=ReplicaTable(self.config.world_size))
 
@@ -367,6 +370,12 @@ class JobState:
     def add_generation(self, generation: Generation) -> None:
         """Put a new or a restored generation into effect. A fresh one voids what is known of earlier ranks."""
         self.generations.append(generation)
+        self.progress.generation_started()
+        self.recovery.generation_started()
+        self.stop_waiting()
+        self.members.launch.idle_until_s = None
+        self.resize.short_since_s = None
+        self.moves.pending = self.moves.pending and generation.planned
         self.node_groups.generation_started(fresh=generation.fresh)
         if generation.fresh:
             self.lifecycle.start_running()
@@ -375,6 +384,21 @@ class JobState:
             self.protection.forget_comparisons()
             self.failed_generations = FailedGenerations()
             self.verification = self.verification.after_restart()
+
+    def forget_generations(self) -> None:
+        """Return to the state before the first generation. None may follow, or its number would be used twice."""
+        self.generations.clear()
+        self.invalidate_members()
+        self.lifecycle.restart()
+        self.checkpoints.loading = set()
+        self.recovery.dismiss_report()
+        self.stop_waiting()
+        self.broadcast.forget()
+
+    def lift_policy_quarantine(self, places: Collection[tuple[str, int]]) -> None:
+        """Use slots again that the policy has quarantined."""
+        self.members.quarantined.difference_update(places)
+        self.policy_quarantined.difference_update(places)
 
     def stop_waiting(self) -> None:
         self.waiting = None
@@ -394,7 +418,9 @@ class JobState:
         self.resize.short_since_s = self.resize.larger = self.resize.save = None
         self.forget_shards()
         self.verification.unrestorable, self.verification.cached = {}, {}
-        self.members.launch.ranks, self.moves.by_rank, self.moves.pending = {}, {}, False
+        self.moves.by_rank = {}
+        self.moves.pending = False
+        self.members.launch.ranks = {}
         self.members.launch.restart_count += bool(self.generations)
         self.restarts.start_failures = 0
         self.recovery.same_failures.clear()

@@ -41,7 +41,6 @@ class LaunchState:
         obstacle: Why the job cannot be protected, if a worker has reported that.
         runs_only_script: All ranks were restarted because of the obstacle, without Keepstep's code.
         exited_without_init: Whether a worker ran the script to its end without it.
-        protect_by_s: When `--require-protection` ends a job that is still in setup.
         notice_at_s: When to report that the job is unprotected; None once reported.
         relaunching: The previous workers are being killed, and all ranks start again afterwards.
     """
@@ -54,7 +53,9 @@ class LaunchState:
     obstacle: str = ""
     runs_only_script: bool = False
     exited_without_init: bool = False
-    protect_by_s: float | None = None
     idle_until_s: float | None = None  # how long the start waits for workers that are not idle yet
     notice_at_s: float | None = None
     relaunching: bool = False
+
+    def script_ended_without_init(self) -> None:
+        self.exited_without_init = True

@@ -140,3 +140,13 @@ class FinishState:
     cut_short: dict[int, int] = field(default_factory=dict)
     release_at_s: float | None = None
     status_until_s: float | None = None
+
+    def cancel(self) -> None:
+        """Forget the end of a script that starts again."""
+        self.final_step = 0
+        self.cut_short = {}
+        self.status_until_s = None
+
+    def script_left(self, step: int) -> None:
+        """Take the step at which the script has left early as the job's last."""
+        self.final_step = step

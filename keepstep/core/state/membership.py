@@ -206,6 +206,9 @@ class Membership:
             (node, slot) in self.quarantined for slot in range(self.ranks_per_node or self.slots.get(node, 0))
         )
 
+    def quarantine(self, places: Iterable[Place]) -> None:
+        self.quarantined.update(places)
+
     def count_failed_check(self, node: str, slot: int) -> int:
         """Count a failed self-test on a slot, and return how many it has had."""
         self.failed_checks[node, slot] += 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from keepstep.core.state.membership import Place, Worker
@@ -38,6 +39,17 @@ class NodeGroups:
         self.started.clear()
         if fresh:
             self.detached, self.attempts_s = set(), {}
+
+    def assign(self, groups: Iterable[NodeGroup]) -> None:
+        self.by_rank = {rank: group for group in groups for rank in group}
+
+    def detach(self, rank: int) -> None:
+        self.detached.add(rank)
+
+    def invalidate_split(self) -> None:
+        """Have the split groups determined again, although the generation is the same."""
+        _, groups = self.split
+        self.split = (-1, groups)
 
     def record_failure(self, worker: Worker, at_s: float, *, avoid: bool) -> None:
         self.last_failure[worker.node, worker.slot] = (worker.number, at_s)

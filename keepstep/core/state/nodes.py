@@ -181,3 +181,6 @@ class NodeHealth:
     checked_s: float = 0.0
     watch_due_s: float | None = None
     impaired: Mapping[str, float] = field(default_factory=dict)
+
+    def network_rated(self, impaired: Mapping[str, float]) -> None:
+        self.impaired = impaired

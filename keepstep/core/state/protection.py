@@ -19,6 +19,9 @@ class ProtectionState:
         backup_nodes: By node, its backup node.
         missing_backups: By worker, why it has no backup.
         self_checks: By worker and failed check, the reason.
+        announced: The last `SetProtected`, or None before the first.
+        unreplicated: The ranks without a replica, or None while they are unknown.
+        required_by_s: When `--require-protection` ends a job that is still in setup.
     """
 
     replicas: ReplicaTable
@@ -30,6 +33,9 @@ class ProtectionState:
     second_backup_nodes: dict[str, str] = field(default_factory=dict)
     missing_backups: dict[int, str] = field(default_factory=dict)
     self_checks: dict[int, dict[str, str]] = field(default_factory=dict)
+    announced: bool | None = None
+    unreplicated: frozenset[int] | None = None
+    required_by_s: float | None = None
 
     def forget_comparisons(self) -> None:
         """Forget how replicas have compared, when all ranks start again."""

@@ -11,7 +11,7 @@ HEALTHY_STEPS = 100
 
 
 @dataclass(slots=True, kw_only=True)
-class TrainingProgress:
+class ProgressState:
     """The state of `keepstep.core.job.progress`.
 
     Attributes:
@@ -77,6 +77,25 @@ class RecoveryState:
     in_place_until_s: float = 0.0
     unrestorable: str | None = None
 
+    def add_report(self, report: FailureReport) -> None:
+        """Keep the report if it is the first of its generation."""
+        if self.failure_report is None:
+            self.failure_report = report
+
+    def postpone_report(self, delay_s: float) -> None:
+        if self.failure_report is not None:
+            self.failure_report.seen_s += delay_s
+            self.failure_report.until_s += delay_s
+
+    def expect_exit(self, worker: int, rejection: str, until_s: float) -> None:
+        """Note an announced exit. A peer's failure report then waits for the exit status, until `until_s`."""
+        self.announced_exits[worker] = rejection
+        if self.failure_report is not None:
+            self.failure_report.until_s = until_s
+
+    def script_failed(self, exit_code: int) -> None:
+        self.last_exit_code = exit_code
+
     def dismiss_report(self) -> None:
         self.failure_report = None
 
@@ -103,6 +122,12 @@ class Restarts:
     last_step: int = 0
     last_recovery: int | None = None  # the generation that the newest counted workers were started for
     start_failures: int = 0  # consecutive workers that died while starting
+
+    def count_start_failure(self) -> None:
+        self.start_failures += 1
+
+    def forget_start_failures(self) -> None:
+        self.start_failures = 0
 
     def forget(self, step: int, now_s: float) -> None:
         """Reset the count after a long period of healthy training."""

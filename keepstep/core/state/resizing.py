@@ -38,3 +38,16 @@ class ResizeState:
     save: GrowthSave | None = None
     released: str = ""
     prior_updates: int | None = None
+
+    def take_save(self) -> GrowthSave | None:
+        """Give up growing, and return the save that was under way for it."""
+        save = self.save
+        self.save = None
+        return save
+
+    def size_failed(self, size: int) -> None:
+        self.failed_sizes.add(size)
+
+    def node_joined(self) -> None:
+        """Allow the sizes that have failed again, because a broken node may have been the cause."""
+        self.failed_sizes.clear()

@@ -51,3 +51,16 @@ class SparePool:
     stays_warm: bool = False
     tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
+
+    def schedule_refill(self, at_s: float) -> None:
+        self.refill_at_s = at_s
+
+    def take_due_refill(self, now_s: float) -> bool:
+        """Return whether a refill is due. If so, it is no longer scheduled."""
+        if self.refill_at_s is None or now_s < self.refill_at_s:
+            return False
+        self.refill_at_s = None
+        return True
+
+    def spare_became_hot(self) -> None:
+        self.warmup_failures = 0

@@ -35,13 +35,15 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
         stop_workers(state, event, now_s)
     elif checkpoints.last is None or checkpoints.last.shrinks:
         signal = event.signal or "SIGTERM"
-        shrinking, growth, state.resize.save = checkpoints.last, state.resize.save, None
+        shrink_save = checkpoints.last
+        growth_save = state.resize.take_save()
         last = _begin(state, 0, f"stopping on {signal}", signal, now_s)
         # A save for a resize that is under way becomes the last one.
-        if shrinking is not None:
-            last.emergency_save, last.is_repeat = shrinking.emergency_save, shrinking.is_repeat
-        elif growth is not None and growth.name in checkpoints.saves:
-            checkpoints.saves[growth.name].trigger = "stop"
+        if shrink_save is not None:
+            last.emergency_save = shrink_save.emergency_save
+            last.is_repeat = shrink_save.is_repeat
+        elif growth_save is not None:
+            checkpoints.set_trigger(growth_save.name, "stop")
 
 
 def save_to_shrink(state: JobState, reason: str, now_s: float) -> bool:

@@ -53,7 +53,7 @@ def expected_step(state: JobState, generation: Generation) -> int:
 
 def end_as_asked(state: JobState, early_exit: EarlyExit, now_s: float) -> None:
     """End a job whose script has left early, and does not continue from a checkpoint of its own."""
-    state.finish.final_step = early_exit.step
+    state.finish.script_left(early_exit.step)
     state.end(early_exit.exit_code, early_exit.reason, now_s, by=early_exit.by)
 
 

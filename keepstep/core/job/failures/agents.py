@@ -84,14 +84,10 @@ def _readmit(state: JobState, worker: Worker, now_s: float) -> None:
         return
     reason = f"it rejoined with {worker.node} before it was replaced"
     state.log(f"{state.name(worker.number)}: {reason}")
-    if state.recovery.failure_report is None:
-        state.recovery.failure_report = FailureReport(
-            worker=worker.number,
-            reason=reason,
-            failed_s=now_s,
-            seen_s=now_s,
-            until_s=now_s + state.config.report_grace_s,
-        )
+    until_s = now_s + state.config.report_grace_s
+    state.recovery.add_report(
+        FailureReport(worker=worker.number, reason=reason, failed_s=now_s, seen_s=now_s, until_s=until_s)
+    )
 
 
 def _register_node(state: JobState, event: AgentJoined) -> None:
@@ -102,7 +98,7 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
     if not known or link is AgentConnectionState.LOST:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
-        state.resize.failed_sizes.clear()  # a broken node may have been the cause
+        state.resize.node_joined()
     if known and link is not AgentConnectionState.CONNECTED and event.node not in state.node_health.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)

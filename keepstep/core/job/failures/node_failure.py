@@ -413,9 +413,7 @@ def _extend_after_pause(state: JobState, now_s: float) -> None:
         if node.since_s != UNDATED:
             node.since_s += late_s
         node.asked_s = now_s
-    if state.recovery.failure_report is not None:
-        state.recovery.failure_report.seen_s += late_s
-        state.recovery.failure_report.until_s += late_s
+    state.recovery.postpone_report(late_s)
 
 
 def _start_probes(state: JobState, node: NodeState, now_s: float) -> None:

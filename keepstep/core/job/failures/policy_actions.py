@@ -276,15 +276,14 @@ def _slots(state: JobState, place: Place, out: str, slots: int) -> list[tuple[st
 
 def _quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
     new = [place for place in places if place not in state.members.quarantined]
-    state.members.quarantined.update(new)
+    state.members.quarantine(new)
     state.policy_quarantined.update(new)
 
 
 def lift_quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
     """Lift the policy's quarantine of these slots."""
     lifted = [place for place in places if place in state.policy_quarantined]
-    state.members.quarantined.difference_update(lifted)
-    state.policy_quarantined.difference_update(lifted)
+    state.lift_policy_quarantine(lifted)
 
 
 def _kill_quarantined_spares(state: JobState, now_s: float) -> None:

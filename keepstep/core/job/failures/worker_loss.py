@@ -126,13 +126,13 @@ def _spare_lost(
         refill_later(state, now_s)
         return
     if status == 0 and before_init(state):
-        state.members.launch.exited_without_init = True
+        state.members.launch.script_ended_without_init()
     if runs_unprotected(state) or (state.transparent and worker.number in state.members.launch.ranks):
         return  # see `first_start.supervise`
     if state.config.min_nodes and worker.node not in state.members.slots:
         pass  # the job shrinks if it needed that node
     elif before is WorkerStage.STARTING:
-        state.restarts.start_failures += 1
+        state.restarts.count_start_failure()
         code = exit_code_of(status)
         first = not state.generations
         if first and status == 0:

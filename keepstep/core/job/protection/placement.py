@@ -112,7 +112,7 @@ def initial_groups(state: JobState) -> dict[int, NodeGroup]:
         by_node: dict[str, list[int]] = {}
         for rank, number in enumerate(first.ranks):
             by_node.setdefault(state.members.workers[number].node, []).append(rank)
-        groups.by_rank = {rank: group for group in map(tuple, by_node.values()) for rank in group}
+        groups.assign(map(tuple, by_node.values()))
     return groups.by_rank
 
 

@@ -15,8 +15,8 @@ def publish_protection(state: JobState) -> None:
     if state.phase.is_past_training:
         return
     protected = state.lifecycle.restarting or _is_protected(state)
-    if protected != (state.broadcast.protected is not False):
-        state.broadcast.protected = protected
+    if protected != (state.protection.announced is not False):
+        state.protection.announced = protected
         state.actions.append(SetProtected(protected=protected))
 
 
@@ -35,23 +35,25 @@ def every_shard_has_copy(state: JobState, *, complete: bool) -> bool:
 
     It is True until all ranks have described their state. This runs after every event, so it does not scan them.
     """
-    broadcast, mirrors = state.broadcast, state.mirrors
-    if len(state.protection.shards) < state.config.world_size:
-        broadcast.unreplicated = None
+    protection = state.protection
+    mirrors = state.mirrors
+    if len(protection.shards) < state.config.world_size:
+        protection.unreplicated = None
         return True
-    if broadcast.unreplicated is None:
-        copies = Counter(state.protection.shards.values())
-        broadcast.unreplicated = frozenset(
-            rank for rank, shard in state.protection.shards.items() if copies[shard] == 1
+    if protection.unreplicated is None:
+        copies = Counter(protection.shards.values())
+        protection.unreplicated = frozenset(
+            rank for rank, shard in protection.shards.items() if copies[shard] == 1
         )
-    if not broadcast.unreplicated or decision_pending(state):
+    if not protection.unreplicated or decision_pending(state):
         return True
     if not mirrors.assigned():
         return False
     if complete:
-        return broadcast.unreplicated.isdisjoint(mirrors.uncovered)
+        return protection.unreplicated.isdisjoint(mirrors.uncovered)
     return (
-        len(mirrors.assigned()) == len(mirrors.by_rank) or broadcast.unreplicated <= mirrors.assigned().keys()
+        len(mirrors.assigned()) == len(mirrors.by_rank)
+        or protection.unreplicated <= mirrors.assigned().keys()
     )
 
 

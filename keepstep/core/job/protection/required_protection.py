@@ -12,21 +12,20 @@ PROTECTION_REQUIRED = "--require-protection is set, and the job is not protected
 
 def enforce_protection(state: JobState, now_s: float) -> None:
     """End the job if protection is required and a failure would not be repaired."""
-    launch = state.members.launch
     if not state.config.require_protection or state.phase.is_exiting:
-        launch.protect_by_s = None
+        state.protection.required_by_s = None
         return
     if state.progress.setup_over or not state.members.active_count():
-        launch.protect_by_s = None
-    elif launch.protect_by_s is None:
-        launch.protect_by_s = now_s + state.config.setup_timeout_s
+        state.protection.required_by_s = None
+    elif state.protection.required_by_s is None:
+        state.protection.required_by_s = now_s + state.config.setup_timeout_s
     if why := _why_unprotected(state, now_s):
         state.end(EXIT_UNPROTECTED, PROTECTION_REQUIRED + why, now_s, by="usage")
 
 
 def _why_unprotected(state: JobState, now_s: float) -> str:
     launch, found = state.members.launch, protection(state)
-    if launch.protect_by_s is not None and now_s >= launch.protect_by_s:
+    if state.protection.required_by_s is not None and now_s >= state.protection.required_by_s:
         waited = f"within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
         return f"{found.reason or 'no protected step was committed'} {waited}"
     if state.lifecycle.restarting:

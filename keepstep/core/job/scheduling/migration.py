@@ -108,9 +108,8 @@ def clear_drain(state: JobState, node: str) -> None:
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
     state.moves.by_policy.discard(node)
-    state.policy.shared.handled_s.pop(node, None)
-    state.members.quarantined -= quarantined
-    state.policy_quarantined -= quarantined
+    state.policy.shared.forget_handled(node)
+    state.lift_policy_quarantine(quarantined)
 
 
 def migration_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
@@ -191,7 +190,7 @@ def _begin_migration(
     state.moves.by_rank[rank] = move
     worker = state.members.workers[source]
     if move.is_manual:
-        state.node_groups.detached.add(rank)
+        state.node_groups.detach(rank)
     elif (
         by == POLICY and group_of(state, rank) and (worker.node, worker.slot) not in state.members.quarantined
     ):
@@ -204,7 +203,7 @@ def _begin_migration(
 def _cancel(state: JobState, rank: int, why: str, now_s: float) -> None:
     move = state.moves.by_rank.pop(rank)
     if move.is_manual:  # check again whether the rank is apart from its group
-        state.node_groups.split = (-1, state.node_groups.split[1])
+        state.node_groups.invalidate_split()
     state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
     state.log(f"rank {rank} will not be migrated: {why}", "warning")
     has_warmed_up = state.transparent and move.prepared == move.target

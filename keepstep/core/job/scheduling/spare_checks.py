@@ -189,7 +189,7 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
         "warning",
     )
     if state.members.count_failed_check(worker.node, worker.slot) >= FAILURES_UNTIL_QUARANTINE:
-        state.members.quarantined.add((worker.node, worker.slot))
+        state.members.quarantine([(worker.node, worker.slot)])
         state.persist("note", {"about": "quarantine", **body})
         state.log(
             f"{where} is quarantined after {FAILURES_UNTIL_QUARANTINE} failed self-tests: no more "
