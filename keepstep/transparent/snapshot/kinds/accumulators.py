@@ -45,9 +45,16 @@ class Accumulators(ObjectKind):
     Any other node is part of a graph, which a replacement has built for itself.
     """
 
-    def stamp(self, obj: Any, capture: CaptureContext) -> object:
-        # A node keeps its tensor and its dicts for life, and has one `metadata` dict, which identifies it.
-        return (id(obj.metadata), obj.metadata) if type(obj).__name__ == "AccumulateGrad" else None
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        if type(objects[0]).__name__ != "AccumulateGrad":
+            return None
+        # A node keeps its dicts of hooks for life. It has one `metadata` dict, which tells it from a successor at
+        # its address. The stamp keeps that dict alive, so the dict must hold nothing.
+        metadata = [node.metadata for node in objects]
+        if any(metadata):
+            return None
+        capture.held.append(tensors := [node.variable for node in objects])
+        return list(zip(map(id, tensors), map(id, metadata), metadata, strict=True))
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         if type(obj).__name__ != "AccumulateGrad":

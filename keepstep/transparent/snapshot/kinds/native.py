@@ -11,6 +11,7 @@ import enum
 import functools
 import gc
 import itertools
+import operator
 import pkgutil
 import re
 import warnings
@@ -419,6 +420,15 @@ class Problems(ObjectKind):
 
 class WeakReferences(ObjectKind):
     """A weak reference or proxy."""
+
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        """Stamp plain references, of which the handle of each hook has several."""
+        if type(objects[0]) is not weakref.ref:
+            return None
+        targets = list(map(operator.call, objects))
+        callbacks = list(map(_CALLBACK.__get__, objects))
+        capture.held += targets, callbacks
+        return list(zip(map(id, targets), map(id, callbacks), strict=True))
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         cls: Any = type(obj)

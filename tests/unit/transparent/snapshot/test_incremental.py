@@ -1,5 +1,6 @@
 """Objects that have been quiet are checked together, and a change to any of them still reaches the next snapshot."""
 
+import threading
 import weakref
 
 import numpy as np
@@ -186,3 +187,43 @@ def test_objects_that_change_during_the_wait_are_walked_again():
 
     heap.capture([], items, run_callback)
     assert not compare(settled(items).image(), heap.image())
+
+
+def new_accumulator():
+    return torch.autograd.graph.get_gradient_edge(torch.nn.Parameter(torch.rand(2))).node
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "x.register_hook(abs)",
+        "x.register_prehook(abs)",
+        "x.variable.data.add_(1)",
+        "del x; items[5] = None; items[5] = new_accumulator()",
+    ],
+)
+def test_change_to_a_quiet_accumulator_is_captured(change):
+    assert_noticed([new_accumulator() for _ in range(8)], change)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "items[8].clear()",
+        "del x; items[5] = None; items[5] = weakref.ref(items[8][5], id)",
+        "del x; items[5] = None; items[8].append({9}); items[5] = weakref.ref(items[8][-1])",
+    ],
+)
+def test_change_to_a_quiet_weak_reference_is_captured(change):
+    targets = [{number} for number in range(8)]
+    assert_noticed([*map(weakref.ref, targets), targets], change)
+
+
+def test_quiet_native_objects_are_not_visited(visited):
+    accumulators = [new_accumulator() for _ in range(8)]
+    references = [node.register_hook(abs).hooks_dict_ref for node in accumulators]
+    items = [*accumulators, *references, *(threading.Lock() for _ in range(8))]
+    heap = settled(items)
+    visited.clear()
+    heap.capture([], items)
+    assert set(visited).isdisjoint(map(id, items))
