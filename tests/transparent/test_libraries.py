@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
@@ -64,6 +65,17 @@ def test_hugging_face_trainer_with_peft(tmp_path):
         "hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=TIMINGS, options=STRICT
     )
     check(tmp_path, job, [Drills(), *random_kills(2, steps=25, ranks=2)])
+
+
+def test_each_heap_walk_of_a_trainer_equals_a_full_one(tmp_path):
+    job = JobDescription(
+        "hf_trainer.py", ["--peft", "--full-walks"], preload=LIBRARIES, volatile=TIMINGS, options=STRICT
+    )
+    outcome = check(tmp_path, job, [Kill(13)])
+    counts = re.findall(r"equal to a full walk: (\d+) of (\d+)", outcome.console)
+    assert len(counts) >= 2 * 25, outcome.describe()
+    batched, total = map(int, counts[-1])
+    assert batched > 0.85 * total
 
 
 def test_trl_sft_trainer(tmp_path):

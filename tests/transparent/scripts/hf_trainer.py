@@ -61,6 +61,11 @@ trainer = Trainer(
     compute_metrics=metrics,
     callbacks=[Marks()],
 )
+if "--full-walks" in sys.argv:
+    sys.path.append(os.path.join(os.path.dirname(__file__), "site-packages"))
+    import full_walks
+
+    full_walks.install()
 resumes = "--resume" in sys.argv and os.path.isdir("run")
 last = transformers.trainer_utils.get_last_checkpoint("run") if resumes else None
 trainer.train(resume_from_checkpoint=last)
