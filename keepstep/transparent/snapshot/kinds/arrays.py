@@ -103,7 +103,7 @@ class Arrays(ObjectKind):
             form, details, parts = "view", _address(array) - _address(base), [base]
         elif torch is not None and type(base) is torch.Tensor:
             storage = base.untyped_storage()
-            capture.viewers[id(storage)] = base
+            capture.add_viewers([storage], [base])
             offset = _address(array) - storage.data_ptr() if array.size else 0  # NumPy gives any address
             form, details, parts = "tensor", offset, [storage]
         elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":

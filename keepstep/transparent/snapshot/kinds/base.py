@@ -121,6 +121,10 @@ class CaptureContext:
     array_tensors: dict[int, Any] = field(default_factory=dict)
     setup_mappings: weakref.WeakValueDictionary[int, Any] = field(default_factory=weakref.WeakValueDictionary)
 
+    def add_viewers(self, storages: Iterable[Any], tensors: Iterable[Any]) -> None:
+        """Note that each tensor views the storage at its position."""
+        self.viewers.update(zip(map(id, storages), tensors, strict=True))
+
     def is_users(self, namespace: dict[str, Any]) -> bool:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))
 

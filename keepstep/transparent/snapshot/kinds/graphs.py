@@ -21,6 +21,7 @@ TOO_LARGE_REASON = (
     "detach it if it is only a running sum"
 )
 _RAW, _SAVED = "_raw_saved_", "_saved_"
+_NOT_PENDING = "keepstep: not pending"  # a key in the `metadata` of a node
 
 
 @per_class
@@ -66,6 +67,15 @@ def pending_graph(root: Any) -> tuple[bytes, list[Any]] | None:
                 nodes.append(following)
             shape.append((type(node).__name__, numbers.get(following), output))
     return hashlib.sha256(repr(shape).encode()).digest()[:8], saved
+
+
+def mark_not_pending(root: Any) -> None:
+    """Remember that `pending_graph` has returned None. The node holds the mark, because it has no weak references."""
+    root.metadata[_NOT_PENDING] = True
+
+
+def is_marked_not_pending(root: Any) -> bool:
+    return _NOT_PENDING in root.metadata
 
 
 @functools.cache

@@ -7,7 +7,7 @@ import gc
 import operator
 import sys
 from collections.abc import Sequence
-from itertools import repeat
+from itertools import filterfalse, repeat
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -16,6 +16,8 @@ from keepstep.transparent.snapshot.kinds.base import CaptureContext, Description
 from keepstep.transparent.snapshot.kinds.graphs import (
     TOO_LARGE,
     TOO_LARGE_REASON,
+    is_marked_not_pending,
+    mark_not_pending,
     pending_graph,
     with_lost_graph,
 )
@@ -30,7 +32,7 @@ _COMPONENTS = {
     "torch.sparse_csc": ("ccol_indices", "row_indices", "values"),
 }
 _IS_LEAF, _GRADIENT = operator.attrgetter("is_leaf"), operator.attrgetter("grad")
-_PROPERTIES = operator.attrgetter("dtype", "shape", "requires_grad", "is_meta")
+_PROPERTIES = operator.attrgetter("dtype", "shape", "requires_grad", "is_leaf", "is_meta")
 _HOOKS = tuple(map(operator.attrgetter, ("_backward_hooks", "_post_accumulate_grad_hooks")))
 _DISTRIBUTED_PARTS = tuple(map(operator.attrgetter, ("_local_tensor", "_spec.mesh", "_spec.placements")))
 
@@ -47,6 +49,16 @@ def _gradient(leaf: Any, storages: StorageStore) -> Any:
     return None
 
 
+def _stamped_gradients(tensors: list[Any], storages: StorageStore) -> list[Any] | None:
+    """Return the gradients that the heap holds, or None unless each tensor is a leaf or a result like a kept loss."""
+    results = list(filterfalse(_IS_LEAF, tensors))
+    if not all(is_marked_not_pending(result.grad_fn) and not result.retains_grad for result in results):
+        return None
+    if not results and all(map(operator.is_, map(_GRADIENT, tensors), repeat(None))):
+        return [None] * len(tensors)
+    return [_gradient(tensor, storages) if tensor.is_leaf else None for tensor in tensors]
+
+
 def _head(tensor: Any, capture: CaptureContext) -> list[Any]:
     gradient = _gradient(tensor, capture.storages) if tensor.is_leaf else None
     attributes = cpython.instance_dict(tensor) or None
@@ -55,7 +67,7 @@ def _head(tensor: Any, capture: CaptureContext) -> list[Any]:
 
 def _storage(tensor: Any, capture: CaptureContext) -> Any:
     storage = tensor.untyped_storage()
-    capture.viewers[id(storage)] = tensor
+    capture.add_viewers([storage], [tensor])
     return storage
 
 
@@ -102,11 +114,9 @@ class Tensors(ObjectKind):
         if not is_dense and type_name(cls) != "torch.distributed.tensor.DTensor":
             return None
         with torch._C.DisableTorchFunction():
-            if not all(map(_IS_LEAF, objects)):
+            if (gradients := _stamped_gradients(objects, capture.storages)) is None:
                 return None
-            attributes, gradients = list(map(vars, objects)), list(map(_GRADIENT, objects))
-            if any(map(operator.is_not, gradients, repeat(None))):
-                gradients = list(map(_gradient, objects, repeat(capture.storages)))
+            attributes = list(map(vars, objects))
             getters = _HOOKS if is_dense else (*_HOOKS, *_DISTRIBUTED_PARTS)
             parts = [attributes, gradients, *(list(map(getter, objects)) for getter in getters)]
             values = [map(getter, objects) for getter in (_PROPERTIES, cls.stride)]
@@ -114,7 +124,7 @@ class Tensors(ObjectKind):
             try:
                 if is_dense:
                     parts.append(list(map(cls.untyped_storage, objects)))
-                    capture.viewers.update(zip(map(id, parts[-1]), objects, strict=True))
+                    capture.add_viewers(parts[-1], objects)
                     values += [
                         map(getter, objects) for getter in (cls.storage_offset, cls.is_conj, cls.is_neg)
                     ]
@@ -137,6 +147,8 @@ class Tensors(ObjectKind):
                 omission = TOO_LARGE_REASON
             elif obj.grad_fn is not None and pending is not None:
                 graph, parts = pending[0], parts + [_storage(saved, capture) for saved in pending[1]]
+            elif obj.grad_fn is not None:
+                mark_not_pending(obj.grad_fn)
             meta = ((form, details, obj.requires_grad, obj.is_leaf), graph)
         return Description("tensor", type_name(type(obj)), meta, head + parts, omission=omission)
 

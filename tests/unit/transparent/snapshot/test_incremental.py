@@ -17,7 +17,7 @@ from tests.unit.transparent.snapshot.driver import InlineStorages
 
 def settled(items):
     heap = Heap(InlineStorages(), isolated=True)
-    for _ in range(10):
+    for _ in range(12):
         assert not heap.capture([], items).problems
     return heap
 
@@ -227,3 +227,35 @@ def test_quiet_native_objects_are_not_visited(visited):
     visited.clear()
     heap.capture([], items)
     assert set(visited).isdisjoint(map(id, items))
+
+
+def new_loss(*, is_pending=False):
+    loss = torch.ones(2, requires_grad=True).square().sum()
+    loss.backward(retain_graph=is_pending)
+    return loss
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "x.add_(1)",
+        "x.detach_().requires_grad_()",
+        "x.detach_().mul_(torch.ones((), requires_grad=True))",
+        "x.register_hook(abs)",
+        "x.retain_grad()",
+        "del x; items[5] = None; items[5] = new_loss(is_pending=True)",
+    ],
+)
+def test_change_to_a_kept_loss_is_captured(change):
+    assert_noticed([new_loss() for _ in range(8)], change)
+
+
+def test_end_of_a_graph_that_was_long_pending_is_captured():
+    assert_noticed([new_loss(is_pending=True) for _ in range(8)], "x.backward()")
+
+
+def test_kept_losses_are_not_visited(visited):
+    heap = settled(losses := [new_loss() for _ in range(8)])
+    visited.clear()
+    heap.capture([], losses)
+    assert set(visited).isdisjoint(map(id, losses))
