@@ -1,7 +1,8 @@
 """Decorators that build click commands from annotated functions.
 
 A parameter is declared as `Annotated[TYPE, Option(...)]` or `Annotated[TYPE, Argument(...)]`, and is required
-unless it has a default. A first parameter named `ctx` receives the `click.Context`.
+unless it has a default. A first parameter named `ctx` receives the `click.Context`. A parameter whose type is a
+dataclass is a group of options: its fields are declared like parameters, and their names are unique in the command.
 
 Numbers accept the spellings of `keepstep.inputs.quantities`. An `int` is a count. A `float` is a plain number,
 unless its metavar is DURATION (seconds) or MONEY.
@@ -9,11 +10,12 @@ unless its metavar is DURATION (seconds) or MONEY.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import click
 
@@ -108,11 +110,22 @@ def command(
 
     def build(function: Callable[..., Any]) -> click.Command:
         parameters = inspect.signature(function, eval_str=True).parameters
+        declared = [member for key in parameters if key != "ctx" for member in _members(parameters[key])]
+
+        def call(**values: Any) -> Any:
+            for key, parameter in parameters.items():
+                if key == "ctx":
+                    values[key] = click.get_current_context()
+                elif _is_option_group(parameter):
+                    fields = {member.name: values.pop(member.name) for member in _members(parameter)}
+                    values[key] = parameter.annotation(**fields)
+            return function(**values)
+
         description = inspect.getdoc(function) or ""
         built = cls(
             name or function.__name__,
-            callback=click.pass_context(function) if "ctx" in parameters else function,
-            params=[_click_parameter(parameter) for key, parameter in parameters.items() if key != "ctx"],
+            callback=call,
+            params=[_click_parameter(parameter) for parameter in declared],
             help=description,
             short_help=description.partition("\n")[0],  # otherwise click truncates it to fit the line
             **settings,
@@ -122,6 +135,19 @@ def command(
         return built
 
     return build
+
+
+def _is_option_group(parameter: inspect.Parameter) -> bool:
+    return dataclasses.is_dataclass(parameter.annotation)
+
+
+def _members(parameter: inspect.Parameter) -> list[inspect.Parameter]:
+    """Return the fields of a group of options, or else the parameter itself."""
+    if not _is_option_group(parameter):
+        return [parameter]
+    annotations = get_type_hints(parameter.annotation, include_extras=True)
+    fields = inspect.signature(parameter.annotation).parameters
+    return [field.replace(annotation=annotations[name]) for name, field in fields.items()]
 
 
 def _click_parameter(parameter: inspect.Parameter) -> click.Parameter:

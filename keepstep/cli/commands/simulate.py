@@ -24,15 +24,8 @@ def simulate(
     seed: Annotated[int, Option(metavar="N", help="Random seed.")] = 1,
     verbose: Annotated[bool, Option("--verbose", help="Print the controller's log.")] = False,
     as_json: Annotated[bool, Option("--json", help="Print every failure and the rates as JSON.")] = False,
-    column: trace_options.Column = None,
-    where: trace_options.Where = None,
-    kind: trace_options.Kind = None,
-    date_order: trace_options.DateOrder = None,
-    time_unit: trace_options.TimeUnit = None,
-    repair_unit: trace_options.RepairUnit = None,
-    decimal_mark: trace_options.DecimalMark = None,
-    trace_gpus: trace_options.Gpus = None,
-    trace_duration: trace_options.Duration = None,
+    *,
+    trace_flags: trace_options.TraceFlags,
 ) -> None:  # fmt: skip
     """Simulate recovery from the failures in a trace.
 
@@ -61,19 +54,7 @@ def simulate(
     )
     if replicas > gpus:
         raise UsageError(f"--replicas {replicas} exceeds the number of ranks ({gpus})")
-    options = trace_options.parse(
-        column=column,
-        where=where,
-        kind=kind,
-        date_order=date_order,
-        time_unit=time_unit,
-        repair_unit=repair_unit,
-        decimal_mark=decimal_mark,
-        gpus=trace_gpus,
-        duration=trace_duration,
-        node_gpus=node_gpus,
-    )
-    loaded = read(Path(trace), options)
+    loaded = read(Path(trace), trace_flags.parse(node_gpus))
     failures = sorted([*loaded.failures, *loaded.simultaneous], key=lambda failure: failure.time_h)
     if len(failures) > MAX_FAILURES:
         raise UsageError(
