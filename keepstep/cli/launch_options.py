@@ -89,7 +89,7 @@ FLAGS: tuple[Flag, ...] = (
         name="standalone",
         group=Group.TORCHRUN,
         commands=RUN_ONLY,
-        description="Accepted but not needed: a single-node job is always standalone.",
+        description="Under srun, run a separate job in each task. Elsewhere it is not needed.",
     ),
     Flag(
         name="rdzv-id",
@@ -112,6 +112,7 @@ FLAGS: tuple[Flag, ...] = (
 )
 _ALIASES = {("controller", "log-dir"): ["--run"]}
 
+_COMMON_HEADING = "Common options"
 _EPILOG = (
     "Most options can also be set in the environment (--token-file as KEEPSTEP_TOKEN_FILE) or in the [run] "
     f"table of {DEFAULT_FILE} (as token_file). A flag overrides the environment, which overrides the file. "
@@ -141,12 +142,14 @@ class LaunchCommand(ScriptCommand):
     """A command that accepts every flag of `FLAGS` that lists it.
 
     The command's function finds the flags in `ctx.obj`, as text by key. A flag that was not given is absent.
+    The help page lists the `common_flags` first, instead of in their groups.
     """
 
     EPILOG = _EPILOG
 
-    def __init__(self, name: str, **kwargs: Any) -> None:
+    def __init__(self, name: str, common_flags: Sequence[str] = (), **kwargs: Any) -> None:
         super().__init__(name, **{**kwargs, "epilog": self.EPILOG})
+        self._common_flags = common_flags
         self._options = [(flag, _option(flag, name)) for flag in self.accepted_flags(name)]
         self.params.extend(option for _, option in self._options)
 
@@ -160,11 +163,13 @@ class LaunchCommand(ScriptCommand):
 
     def help_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:
         """List the flags by group, without their underscore spellings."""
-        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], **{one.value: [] for one in Group}}
+        headings = ("Arguments", _COMMON_HEADING, *(group.value for group in Group))
+        sections: dict[str, list[tuple[str, str]]] = {heading: [] for heading in headings}
         for flag, option in self._options:
             if not option.hidden:
                 names = ", ".join(name for name in option.opts if "_" not in name)
-                sections[flag.group.value].append((f"{names} {flag.metavar}".rstrip(), option.help or ""))
+                heading = _COMMON_HEADING if flag.name in self._common_flags else flag.group.value
+                sections[heading].append((f"{names} {flag.metavar}".rstrip(), option.help or ""))
         generated = {flag.key for flag, _ in self._options}
         for parameter in self.get_params(ctx):
             if parameter.name not in generated and (row := parameter.get_help_record(ctx)):

@@ -334,7 +334,9 @@ SETTINGS = (
         parse=parsers.integer(0),
         metavar="N",
         unset="only crash loops are limited",
-        description="Maximum number of workers started because no spare was available.",
+        description="Maximum number of workers started because no spare was available. It also lets "
+        "all ranks of an unmodified script restart after a failure that cannot be recovered, from step 0 if "
+        "there is no checkpoint.",
         torchrun=True,
         failover=True,
     ),

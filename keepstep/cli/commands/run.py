@@ -21,7 +21,21 @@ if TYPE_CHECKING:
     from keepstep.config.options import RunOptions
 
 
-@command(cls=LaunchCommand)
+COMMON_FLAGS = (
+    "nproc-per-node",
+    "nnodes",
+    "rdzv-endpoint",
+    "token-file",
+    "spares",
+    "checkpoint-dir",
+    "checkpoint-every",
+    "resume-with-changes",
+    "require-protection",
+    "log-dir",
+)
+
+
+@command(cls=LaunchCommand, common_flags=COMMON_FLAGS)
 def run(
     ctx: click.Context,
     script: Annotated[str | None, Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")] = None,
@@ -30,10 +44,16 @@ def run(
     """Launch a training script with fault tolerance.
 
     Use it in place of torchrun, whose flags it accepts. When a rank fails, a spare replaces it and training
-    continues from the last committed step. For several nodes, run the same command on each, or
-    start it with srun, whose nodes and GPUs it then uses.
+    continues from the last committed step. Under srun, it uses the allocated nodes and GPUs.
 
-    SCRIPT may also be a command that starts the ranks, such as accelerate launch, deepspeed or a shell script.
+    \b
+    One machine, with four ranks and a spare:
+      keepstep run --nproc-per-node 4 --spares 1 train.py
+    Several machines, with this command on each:
+      keepstep run --nnodes 2 --nproc-per-node 8 --rdzv-endpoint node0:29400 \\
+          --token-file job.token train.py
+    Another launcher or a shell script, with checkpoints to resume from:
+      keepstep run --checkpoint-dir saved accelerate launch train.py
     """
     from keepstep.config import options, torchrun_flags
     from keepstep.config.script_check import is_command

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pkgutil
+import re
 import subprocess
 import sys
 
@@ -67,3 +68,12 @@ def test_root_help_does_not_import_slow_modules() -> None:
     code = f"import sys; from keepstep.cli.main import run; run([]); sys.exit(sorted({{*{slow}}} & {{*sys.modules}}) or 0)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stderr
+
+
+def test_run_help_starts_with_three_examples_and_ten_options(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["run", "--help"]) == 0
+    start = capsys.readouterr().out.partition("\nGeneral:")[0].replace("\\\n", "")
+    examples = re.findall(r"^ +keepstep run (.*)", start, re.MULTILINE)
+    options = re.findall(r"^  (--[\w-]+)", start, re.MULTILINE)
+    assert (len(examples), len(options)) == (3, 10)
+    assert set(re.findall(r"--[\w-]+", " ".join(examples))) <= set(options)
