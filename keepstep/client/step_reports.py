@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median
 
 from keepstep.client.report_files import ReportEntry, ReportFiles
+from keepstep.core.types import BACKWARD_LOSS_KEY
 
 HEADER_FIELDS = ("step", "generation", "worker", "time_s")
 
@@ -28,6 +29,7 @@ class StepReport:
     worker: int
     time_s: float
     values: Mapping[str, float]
+    backward_loss: float | None = None  # only for charts, because a step may lack it
 
     @staticmethod
     def from_entry(entry: ReportEntry, ignored: Collection[str] = ()) -> StepReport:
@@ -36,11 +38,17 @@ class StepReport:
         values = {
             name: value for name, value in fields.items() if name not in HEADER_FIELDS and name not in ignored
         }
-        return StepReport(rank=entry.rank, values=values, **{name: fields[name] for name in HEADER_FIELDS})
+        backward_loss = values.pop(BACKWARD_LOSS_KEY, None)
+        header = {name: fields[name] for name in HEADER_FIELDS}
+        return StepReport(rank=entry.rank, values=values, backward_loss=backward_loss, **header)
 
     @property
     def loss(self) -> float | None:
         return self.values.get("loss")
+
+    @property
+    def charted_loss(self) -> float | None:
+        return self.values.get("loss", self.backward_loss)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,6 +13,9 @@ from typing import Literal
 
 from keepstep.core.message import message
 
+# In a step's report. It is no identifier, so that it cannot be an argument of `run.report()` by accident.
+BACKWARD_LOSS_KEY = "backward()"
+
 TAIL_LENGTH = 16
 _HASH_DIGITS = 24  # of a digest's 32 hex digits; the rest encode the step
 

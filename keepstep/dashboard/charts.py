@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
+from keepstep.core.state.launch import TRANSPARENT
 from keepstep.dashboard.stats import RunStats, Spread
 
 MAX_POINTS = 800
@@ -54,9 +55,13 @@ def charts(stats: RunStats) -> list[Chart]:
     """Return the charts of loss, step time and goodput that have data. They need at least two steps."""
     if len(stats.step_times_s) < 2:
         return []
-    several = any(spread.low != spread.high for spread in stats.losses.values())
+    loss_notes = []
+    if stats.status.get("protection_mode") == TRANSPARENT:
+        loss_notes.append("as passed to backward(), summed per step")
+    if any(spread.low != spread.high for spread in stats.losses.values()):
+        loss_notes.append("mean and range over the ranks")
     found = [
-        _chart("Loss", "mean and range over the ranks" if several else "", stats.losses, stats),
+        _chart("Loss", ", ".join(loss_notes), stats.losses, stats),
         _chart("Step time", "seconds", stats.step_time_spreads or as_spreads(stats.step_times_s), stats),
         _chart(
             "Goodput",

@@ -94,7 +94,9 @@ def compute_stats(
     running job.
     """
     rows = [
-        np.array([step_row(one.step, one.generation, one.time_s, one.loss) for one in lines], STEP_ROW)
+        np.array(
+            [step_row(line.step, line.generation, line.time_s, line.charted_loss) for line in lines], STEP_ROW
+        )
         for _, lines in sorted(reports.lines.items())
     ]
     missing = sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks()))

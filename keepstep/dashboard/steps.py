@@ -21,6 +21,7 @@ import numpy as np
 from keepstep.client.clocks import Corrector, worker_nodes
 from keepstep.client.job import RequestFailed, get_json, rows_by_rank
 from keepstep.client.report_files import parse_entry
+from keepstep.core.types import BACKWARD_LOSS_KEY
 from keepstep.dashboard.follower import JobStatus
 from keepstep.dashboard.stats import STEP_ROW, RunStats, stats_of_rows, step_row
 from keepstep.ledger.report_chunks import MAX_RANKS, ReportChunk, read_chunks
@@ -143,7 +144,8 @@ class StepHistory:
             return None
         try:
             step, generation, time_s = int(entry["step"]), int(entry["generation"]), float(entry["time_s"])
-            loss = None if entry.get("loss") is None else float(entry["loss"])
+            reported = entry.get("loss", entry.get(BACKWARD_LOSS_KEY))
+            loss = None if reported is None else float(reported)
             if not (math.isfinite(time_s) and 0 <= step < 1 << 62 and abs(generation) < 1 << 31):
                 return None
             if self._corrector:

@@ -11,11 +11,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
-from keepstep.core.types import Course, Generation
+from keepstep.core.types import BACKWARD_LOSS_KEY, Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.errors import ProtectionError
-from keepstep.transparent import library_limits
+from keepstep.transparent import backward_loss, library_limits
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.changes.report import RateReport
@@ -146,6 +146,7 @@ class CommitCoordinator:
         self._earliest_pass_step = 0
         self._committed_ns = 0
         self._rate_report: RateReport | None = None  # after a resume with changes
+        backward_loss.recorder.is_recording = True
         faults.at("setup")
         faults.begin_block()
 
@@ -167,6 +168,7 @@ class CommitCoordinator:
         """Continue after the commit point of `record`, which this replacement has restored."""
         lineage = self._session.machine.lineage
         self._rate_report = rate_report
+        backward_loss.recorder.end_step(waits_for_gpu=False)  # that of the warm-up, which is not reported
         self._routes.resume(record)
         self._census.restored(record.state.step)
         if reason := self._script.heap.assumptions.unverified:
@@ -193,6 +195,7 @@ class CommitCoordinator:
         session = self._session
         self._faults.check_device()
         self._faults.end_block()
+        backward_loss.recorder.end_step(waits_for_gpu=self._captures and not self._is_paused)
         self._collectives.await_tasks()
         self._files.end_segment()
         if self._uses_barriers:
@@ -265,9 +268,11 @@ class CommitCoordinator:
                 session.checks.failed(_UPDATE_CHECK, FIRST_COMMUNICATION, session.machine.step_count)
 
     def _report_step(self) -> None:
-        """Write when the step ended, for the charts of step time and goodput, and look for NaN weights."""
+        """Write the step's loss and when it ended, for the charts, and look for NaN weights."""
         session = self._session
         assert session.rank is not None
+        if (loss := backward_loss.recorder.read()) is not None:
+            self._reports.waiting[BACKWARD_LOSS_KEY] = loss
         self._reports.flush(session.rank, session.segment.step - 1, session.generation_number)
         self._nan_watch.start(session.segment.step)
         self._nan_watch.collect()

@@ -25,7 +25,16 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.errors import ProtectionError
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent import collectives, cpython, launch, library_limits, loaders, sandbox, tensors
+from keepstep.transparent import (
+    backward_loss,
+    collectives,
+    cpython,
+    launch,
+    library_limits,
+    loaders,
+    sandbox,
+    tensors,
+)
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.integrations import catalog
@@ -81,7 +90,7 @@ class _UpdateSkipped(BaseException):
 
 
 @torch.compiler.disable
-def _uncompiled(function: Callable[[object], object], argument: object) -> object:
+def _uncompiled(function: Callable[[Any], object], argument: object) -> object:
     """Call `function` without Dynamo. Decorating it anew in every step would leave a reference cycle each time."""
     return function(argument)
 
@@ -208,7 +217,7 @@ class _Hooks:
             zero.resume_broadcasts()
             try:
                 if in_update:
-                    observer.after_update(optimizer)
+                    _uncompiled(observer.after_update, optimizer)
             finally:
                 # Only now: the mirror steps copies of the optimizer to verify its replay.
                 self._in_step = False
@@ -312,6 +321,7 @@ def _patch_torch(hooks: _Hooks) -> None:
     _fix_composable_keys()
     collectives.install()
     tensors.install()
+    backward_loss.install()
     loaders.install(launch.applies)
     cuda_rules.count_graph_captures()
 

@@ -34,7 +34,7 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
     # The dashboard and `keepstep report` chart an unmodified script too.
     run = RunDirectory(tmp_path / "protected" / "run")
     stats = compute_stats(status_of(run), read_incidents(run.path), read_reports(run.path), time.time())
-    assert [chart.title for chart in charts(stats)] == ["Step time", "Goodput"]
+    assert [chart.title for chart in charts(stats)] == ["Loss", "Step time", "Goodput"]
     assert stats.lost_to_incidents_s > 0
 
 

@@ -85,11 +85,11 @@ def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
     foreach.__qualname__ = original.__name__
     if (operator := _find_builtin(original)) is not None:
         _register_builtin(foreach, operator)
-    _never_compile(foreach)
+    never_compile(foreach)
     return foreach
 
 
-def _never_compile(function: Callable[..., Any]) -> None:
+def never_compile(function: Callable[..., Any]) -> None:
     """Keep `torch.compile` from taking over a function, and its callees, when eager code calls it."""
     frames: Any = torch._C._dynamo.eval_frame
     skip = frames._FrameAction.SKIP
@@ -112,7 +112,7 @@ def install() -> None:
     for name in names.difference(_METADATA.split()):
         if hasattr(original := getattr(Tensor, name, None), "__get__"):
             torch_patches.assign(Tensor, name, _WritingMethod(original))
-    _never_compile(_WritingMethod.__get__)
+    never_compile(_WritingMethod.__get__)
     for name in dir(torch):
         if name.startswith("_foreach_") and name.endswith("_"):
             torch_patches.assign(torch, name, _announcing(getattr(torch, name)))

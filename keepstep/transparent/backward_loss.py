@@ -1,0 +1,100 @@
+"""Records the scalars on which an unmodified script calls `backward()`, for the chart of its loss.
+
+A scalar is copied at once, so that no graph stays alive and the script may change it afterwards. Nothing here is
+part of a snapshot, and nothing waits for a GPU. A value that cannot be read for free is left out of the chart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from keepstep.patching.pytorch import torch_patches
+from keepstep.transparent.tensors.interception import never_compile
+
+
+class BackwardLoss:
+    """The sum of a step's scalars. Scripts that accumulate gradients usually divide their loss by the batch count."""
+
+    def __init__(self) -> None:
+        self.is_recording = False
+        self._sum: Tensor | float | None = None  # a tensor is on a GPU
+        self._ended: Tensor | float | None = None  # a tensor is on the host, and valid after `_copied`
+        self._copied: torch.cuda.Event | None = None
+
+    def add(self, root: object) -> None:
+        """Count a root of a backward pass, if it is a scalar."""
+        # The script's modes must not see these calls. A GPU's error will reach the script through its own.
+        with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():
+            if type(root) is DTensor and all(placement.is_replicate() for placement in root.placements):
+                root = root._local_tensor
+            if not isinstance(root, Tensor) or not _is_readable_scalar(root):
+                return
+            value = root.detach().reshape(()).to(torch.float32, copy=True) if root.is_cuda else root.item()
+            self._sum = value if self._sum is None else self._sum + value
+
+    def end_step(self, *, waits_for_gpu: bool) -> None:
+        """Call at a commit point. If that `waits_for_gpu` afterwards, its wait covers the copy to the host."""
+        total, self._sum = self._sum, None
+        self._ended = self._copied = None
+        if not isinstance(total, Tensor):
+            self._ended = total
+        elif waits_for_gpu:
+            with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():
+                on_host = total.to("cpu", non_blocking=True)
+                self._copied = torch.cuda.current_stream(total.device).record_event()
+                self._ended = on_host
+
+    def read(self) -> float | None:
+        """Return the sum of the step that has ended, or None if it has none or that has not left the GPU."""
+        with contextlib.suppress(RuntimeError):
+            if self._ended is not None and (self._copied is None or self._copied.query()):
+                return float(self._ended)
+        return None
+
+
+def _is_readable_scalar(root: Tensor) -> bool:
+    """Return whether `root` is one real number, whose copy no subclass, tracer or CUDA graph would notice."""
+    return (
+        type(root).__torch_dispatch__ is Tensor.__torch_dispatch__
+        and not torch._C._len_torch_dispatch_stack()
+        and root.numel() == 1
+        and root.is_floating_point()
+        and (root.is_cpu or (root.is_cuda and not torch.cuda.is_current_stream_capturing()))
+    )
+
+
+recorder = BackwardLoss()
+
+
+def install() -> None:
+    """Pass the roots of backward passes to `recorder`. With a PyTorch that lacks the helper, there is no chart.
+
+    The patched helper returns before the pass begins. A wrapper of `backward()` itself would be on the stack during
+    the pass, where tracebacks show it and `torch.compile` has to trace it.
+    """
+    original = getattr(torch.autograd, "_make_grads", None)
+    if original is None or not hasattr(torch._C, "_len_torch_dispatch_stack"):
+        return
+
+    @functools.wraps(original)
+    def make_grads(outputs: Any, *args: Any, **kwargs: Any) -> Any:
+        gradients = original(outputs, *args, **kwargs)
+        if (
+            not torch.compiler.is_dynamo_compiling()
+            and recorder.is_recording
+            and sys._getframe(1).f_code.co_name == "backward"  # `torch.autograd.grad` calls it too
+            and torch._C._current_graph_task_id() < 0  # activation checkpointing nests passes
+        ):
+            for root in outputs:
+                recorder.add(root)
+        return gradients
+
+    never_compile(make_grads)
+    torch_patches.assign(torch.autograd, "_make_grads", make_grads)
