@@ -74,6 +74,7 @@ class NodeMetrics:
         living = self._workers.living()
         yield GaugeMetricFamily("keepstep_agent_workers", "Live workers on this node.", len(living))
         yield from self._segment_metrics(living)
+        yield self._overhead_metric(living)
         yield from self._process_metrics(living)
         yield from self._mirror_metrics()
 
@@ -132,6 +133,17 @@ class NodeMetrics:
             gate_s.add_metric(labels, count_value=sums.gates, sum_value=sums.gates_s)
             record.add_metric(labels, sums.record_bytes)
         yield from (steps, generation, collectives, phase, step_s, gate_s, record)
+
+    def _overhead_metric(self, living: list[WorkerProcess]) -> Metric:
+        overhead_s = CounterMetricFamily(
+            "keepstep_worker_overhead_seconds",
+            "Time that Keepstep has added to the worker's steps, without waits for other ranks.",
+            labels=[*WORKER, "cause"],
+        )
+        for worker in living:
+            for cause, time_s in worker.segment.overhead().by_cause_s.items():
+                overhead_s.add_metric([*self._labels(worker), cause], time_s)
+        return overhead_s
 
     def _process_metrics(self, living: list[WorkerProcess]) -> Iterator[Metric]:
         cpu = CounterMetricFamily(

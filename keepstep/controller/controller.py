@@ -31,6 +31,7 @@ from keepstep.controller.diagnostics.stalls import StallDetector
 from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError
 from keepstep.controller.health import HealthMonitor
 from keepstep.controller.metrics import EventCounters, JobMetrics
+from keepstep.controller.overhead import JobOverhead
 from keepstep.controller.persistence import LedgerWriter
 from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.shutdown import INTERNAL_ERROR_END, ShutdownCoordinator, crash_message
@@ -150,6 +151,7 @@ class Controller:
         self._announcer = Announcer()
         self._batcher = ReportBatcher(self._events, lambda: len(self._links))
         self._counters = EventCounters()
+        self.overhead = JobOverhead(lambda: machine.snapshot(0).get("protection_mode"), log_line)
         self.metrics = JobMetrics(
             job=spec.job,
             mode=spec.mode,
@@ -158,6 +160,7 @@ class Controller:
             snapshot=partial(machine.snapshot, 0),
             incidents=self.incidents.all,
             agents=self._agent_counts,
+            overhead=self.overhead.body,
         )
         self._end: act.EndJob | None = None
         self.preemption: PreemptionRunner | None = None  # set if preemption is configured
@@ -205,7 +208,11 @@ class Controller:
         """
         snapshot = self._machine.snapshot(most)
         status = live_status(snapshot, self.incidents, mode=self.spec.mode, started_s=self._started_s)
-        return {**status, "deputies": list(self.replicator.quorum.followers)}
+        return {
+            **status,
+            "deputies": list(self.replicator.quorum.followers),
+            "overhead": self.overhead.body(),
+        }
 
     @property
     def ended(self) -> bool:
@@ -375,13 +382,19 @@ class Controller:
         entries: list[act.Persist] = []
         for action in actions:
             if isinstance(action, act.Persist):
-                entries.append(action)
+                entries.append(self._with_overhead(action))
                 self._incident_collector.on_written(action.kind, action.body)
                 continue
             await self._writer.write(entries)
             entries = []
             self._execute(action)
         await self._writer.write(entries)
+
+    def _with_overhead(self, entry: act.Persist) -> act.Persist:
+        """Add the overhead to the job's last entry, for the status of the finished job."""
+        if entry.kind != "end" or (overhead := self.overhead.body()) is None:
+            return entry
+        return act.Persist(kind="end", body={**entry.body, "overhead": overhead})
 
     def _execute(self, action: act.Action) -> None:
         match action:
@@ -445,6 +458,8 @@ class Controller:
 
     async def _on_agent_event(self, link: AgentLink, event: evt.Event) -> None:
         self._admission.check(link.node, event)
+        if isinstance(event, HealthSeen) and event.overhead is not None:
+            self.overhead.add(link.node, event.overhead)
         events = self.health.on_report(link.node, event) if isinstance(event, HealthSeen) else [event]
         for item in events:
             await self._batcher.submit(item)

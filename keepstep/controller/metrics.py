@@ -122,10 +122,12 @@ class JobMetrics:
         incidents: Callable[[], Iterable[Mapping[str, Any]]],
         agents: Callable[[], tuple[int, int]],
         webhook: Callable[[], Mapping[str, int]] = dict,
+        overhead: Callable[[], Mapping[str, Any] | None] = lambda: None,
     ) -> None:
         self._job, self._mode = job, mode
         self._counters, self._ledger = counters, ledger
         self._snapshot, self._incidents, self._agents = snapshot, incidents, agents
+        self._overhead = overhead
         self.webhook = webhook
         self.network: Callable[[], Iterable[Metric]] = tuple  # replaced if the fleet monitor is on
         self._registry = CollectorRegistry()
@@ -216,6 +218,15 @@ class JobMetrics:
             buckets=buckets,
             sum_value=counters.step_seconds,
         )
+        shares = GaugeMetricFamily(
+            "keepstep_overhead_ratio",
+            "Keepstep's share of the step time since the controller started, for snapshots, mirrors and drills.",
+            labels=["cause"],
+        )
+        if (overhead := self._overhead()) is not None:
+            for cause, share in overhead["by_cause"].items():
+                shares.add_metric([cause], share)
+        yield shares
 
     def _controller_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         connected, late = self._agents()

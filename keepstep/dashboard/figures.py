@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
+from keepstep.client.views.status import overhead_causes
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.text import counted
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
@@ -76,12 +77,18 @@ def headline(stats: RunStats) -> list[tuple[str, str, str]]:
             ("step time", seconds(stats.median_step_s), "median"),
             ("other stalls", str(others), f"cost {seconds(stats.lost_otherwise_s)}"),
         ]
+    if overhead := stats.status.get("overhead"):
+        found.append(
+            ("overhead", f"{overhead['share']:.1%}", f"of the step time: {overhead_causes(overhead)}")
+        )
     return found
 
 
 def notes(stats: RunStats) -> list[str]:
     """Return caveats about the figures."""
     found = []
+    if advice := (stats.status.get("overhead") or {}).get("advice"):
+        found.append(f"{advice}.")
     if not stats.step_times_s and not is_starting(stats.status):
         # Transparent mode reports its steps itself, and an unprotected script has no `run`.
         can_report = (

@@ -23,7 +23,7 @@ from keepstep.agent.agent import Agent
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers import limits
-from keepstep.client.views.status import MAX_ROWS, draw_table, progress_line
+from keepstep.client.views.status import MAX_ROWS, draw_table, overhead_lines, progress_line
 from keepstep.config import gpu_count
 from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import NodeOptions, RunOptions
@@ -280,6 +280,8 @@ class _Job:
                 await server.stop()
                 await dashboard.close()
         heads.seal()
+        for line in overhead_lines(self.controller.overhead.body()):
+            log_line(line)
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code
 

@@ -207,6 +207,7 @@ def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
         else None,
         "notices": verification.notices,
         "checkpoints": checkpoints.body(job["checkpoint_dir"]) if "checkpoint_dir" in job else None,
+        "overhead": end.get("overhead"),
         "exit_code": exit_code,
         "reason": end.get("reason"),
         "incident": index.newest(),

@@ -18,6 +18,7 @@ import zlib
 from dataclasses import dataclass
 from types import TracebackType
 
+from keepstep.core.overhead import OverheadTimed
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 from keepstep.errors import WireError
@@ -296,6 +297,17 @@ class WorkerSegment:
         for word, cause_ns in enumerate(by_cause_ns, _WORD_OVERHEAD_NS):
             words[word] += cause_ns
         words[_WORD_MEASURED_STEPS] += 1
+
+    def overhead(self) -> OverheadTimed:
+        """Return the totals of `count_overhead`."""
+        words = self._words
+        return OverheadTimed(
+            steps=words[_WORD_MEASURED_STEPS],
+            steps_s=words[_WORD_MEASURED_NS] / 1e9,
+            snapshot_s=words[_WORD_OVERHEAD_NS + OverheadCause.SNAPSHOT] / 1e9,
+            mirror_s=words[_WORD_OVERHEAD_NS + OverheadCause.MIRROR] / 1e9,
+            drill_s=words[_WORD_OVERHEAD_NS + OverheadCause.DRILL] / 1e9,
+        )
 
     def count_record(self, size_bytes: int) -> None:
         """Set the size of the latest state record."""

@@ -102,6 +102,11 @@ class Sampler:
         self._pacer.progress_s = progress_s
         self._timings.interval_s = min(MAX_INTERVAL_S, max(INTERVAL_S, TIMINGS_EVERY_REPORTS * progress_s))
 
+    def report_overhead(self) -> None:
+        """Report the last steps of a job now, because its workers may exit before the next sample."""
+        if (overhead := self._timings.take_overhead(self._workers.living())) is not None:
+            self._send(HealthSeen(node=self._node, overhead=overhead))
+
     async def run(self) -> None:
         while True:
             await tick(POLL_INTERVAL_S)

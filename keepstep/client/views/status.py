@@ -59,6 +59,21 @@ def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:
     return lines
 
 
+def overhead_lines(overhead: Mapping[str, Any] | None) -> list[str]:
+    """Describe Keepstep's share of the step time, with advice if it is high. Empty if no step was measured."""
+    if overhead is None:
+        return []
+    step = f"{1000 * overhead['step_s']:.1f} ms" if overhead["step_s"] < 1 else f"{overhead['step_s']:.2f} s"
+    line = f"overhead: {overhead['share']:.1%} of a {step} step ({overhead_causes(overhead)})"
+    return [line, overhead["advice"]] if overhead["advice"] else [line]
+
+
+def overhead_causes(overhead: Mapping[str, Any]) -> str:
+    """List the causes that have taken any time, the largest first: "snapshots 1.2%, drills 0.1%"."""
+    shares = sorted(overhead["by_cause"].items(), key=lambda item: -item[1])
+    return ", ".join(f"{cause}s {share:.1%}" for cause, share in shares if share)
+
+
 def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
     """Return the live table for a status (see `keepstep.ledger.status`), which is None at startup."""
     from rich.console import Group
@@ -205,6 +220,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if mode := mode_line(status):
         lines.append(mode)
     lines += status.get("notices") or ()
+    lines += overhead_lines(status.get("overhead"))
     lines += checkpoint_lines(status)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:

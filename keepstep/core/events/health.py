@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from keepstep.core.message import AgentEvent, Event, message
+from keepstep.core.overhead import OverheadTimed
 
 SEVERITIES = ("info", "warn", "critical")
 # The fields of `SignalSeen` by type, for parsing JSON.
@@ -76,9 +77,11 @@ class ComputeTimed:
 class HealthSeen(AgentEvent):
     """Recent readings of a node's health sources. Those of severity "info" are only displayed.
 
-    The controller compares the compute times in `timed` with those of other nodes.
+    The controller compares the compute times in `timed` with those of other nodes. `overhead` covers the steps
+    since the node's last report of it.
     """
 
     node: str
     signals: tuple[SignalSeen, ...] = ()
     timed: tuple[ComputeTimed, ...] = ()
+    overhead: OverheadTimed | None = None

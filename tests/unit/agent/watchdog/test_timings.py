@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.agent.watchdog.timings import INTERVAL_S, TimingReporter
 from keepstep.core.events import ComputeTimed
+from keepstep.core.overhead import OverheadTimed
 from keepstep.wire.shared_memory import WorkerSegment
 
 
@@ -50,3 +51,19 @@ def test_alternating_step_times_are_reported_as_uncertain(tmp_path):
         worker = SimpleNamespace(number=5, slot=1, segment=segment)
         (timed,) = TimingReporter("n0", {5: 3}.get).report([worker], 10.0).timed
     assert (timed.window, timed.compute_s) == (21, 0.3) and timed.scatter_s > 0.2
+
+
+def test_node_reports_its_costliest_rank_and_all_drills_once(tmp_path):
+    second = 10**9
+    with (
+        WorkerSegment.create(str(tmp_path / "a"), worker=0, record_bytes=4096) as costly,
+        WorkerSegment.create(str(tmp_path / "b"), worker=1, record_bytes=4096) as drilled,
+    ):
+        workers = [SimpleNamespace(number=segment.worker, segment=segment) for segment in (costly, drilled)]
+        timings = TimingReporter("n0", lambda worker: worker)
+        for now_s in (10.0, 20.0):
+            costly.count_overhead(10 * second, [2 * second, second, 0])
+            drilled.count_overhead(10 * second, [second, second, 4 * second])
+            expected = OverheadTimed(steps=1, steps_s=10.0, snapshot_s=2.0, mirror_s=1.0, drill_s=4.0)
+            assert timings.report(workers, now_s).overhead == expected
+        assert timings.report(workers, 30.0) is None

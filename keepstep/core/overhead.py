@@ -1,0 +1,55 @@
+"""Keepstep's own time in a run of steps, as a rank, a node and the controller add it up."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from keepstep.core.message import message
+
+
+@message("OverheadTimed")
+class OverheadTimed:
+    """Keepstep's time, by cause, in `steps` steps that took `steps_s` in total."""
+
+    steps: int = 0
+    steps_s: float = 0.0
+    snapshot_s: float = 0.0
+    mirror_s: float = 0.0
+    drill_s: float = 0.0
+
+    @staticmethod
+    def of_concurrent(ranks: Collection[OverheadTimed]) -> OverheadTimed:
+        """Combine ranks or nodes that ran the same steps: the costliest one, with the drills of all."""
+        costliest = max(ranks, key=lambda timed: timed.snapshot_s + timed.mirror_s, default=OverheadTimed())
+        return replace(costliest, drill_s=sum((timed.drill_s for timed in ranks), 0.0))
+
+    @property
+    def is_plausible(self) -> bool:
+        """Whether it has steps and no negative time. A script can overwrite the counters that it comes from."""
+        return self.steps > 0 and self.steps_s > 0 and min(self.snapshot_s, self.mirror_s, self.drill_s) >= 0
+
+    @property
+    def by_cause_s(self) -> dict[str, float]:
+        """The times under their names in the status and the metrics."""
+        return {"snapshot": self.snapshot_s, "mirror": self.mirror_s, "drill": self.drill_s}
+
+    @property
+    def share(self) -> float:
+        """Keepstep's share of the time. Requires a step."""
+        return min(1.0, (self.snapshot_s + self.mirror_s + self.drill_s) / self.steps_s)
+
+    def __add__(self, other: OverheadTimed) -> OverheadTimed:
+        return self._plus(other, sign=1)
+
+    def __sub__(self, other: OverheadTimed) -> OverheadTimed:
+        return self._plus(other, sign=-1)
+
+    def _plus(self, other: OverheadTimed, *, sign: int) -> OverheadTimed:
+        return OverheadTimed(
+            steps=self.steps + sign * other.steps,
+            steps_s=self.steps_s + sign * other.steps_s,
+            snapshot_s=self.snapshot_s + sign * other.snapshot_s,
+            mirror_s=self.mirror_s + sign * other.mirror_s,
+            drill_s=self.drill_s + sign * other.drill_s,
+        )
