@@ -3,9 +3,8 @@
 The reducer waits in C++ on the inner group's own work, so no Python runs until the commit barrier checks the
 buckets. On a GPU, and outside the fast path, calls go through the elastic group.
 
-The reducer rebuilds its buckets in the second iteration and after each reset, in the order of rank 0's
-gradients. Ranks with different layouts would sum unrelated gradients, and a changed layout would round
-differently. So the first layout is kept for the whole job, and shared with workers that join.
+The reducer rebuilds its buckets after each reset too. The first layout is kept for the whole job, and shared with
+workers that join.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from __future__ import annotations
 import json
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -25,36 +24,29 @@ from keepstep.errors import StepInterrupted
 from keepstep.model_aware.collectives.process_group import ElasticGroup, byte_count
 from keepstep.model_aware.collectives.work import Operation
 from keepstep.wire.flight_recorder import CODES
-from keepstep.worker.groups import fake_collectives
-from keepstep.worker.groups.work import DoneWork
+from keepstep.worker.groups.buckets import BucketGroup, BucketLayout
 from keepstep.worker.tensors.wrappers import find_wrappers, ordinal_of
 
 _ALLREDUCE = CODES["allreduce"]
 _CPU = torch.device("cpu")
-_LAYOUT_PARTS = 2  # the parameters' order with the number of buckets, then the buckets' sizes
 
 # Keeps the Python objects alive: the reducer holds only their C++ base.
-_groups: weakref.WeakKeyDictionary[DistributedDataParallel, BucketGroup] = weakref.WeakKeyDictionary()
+_groups: weakref.WeakKeyDictionary[DistributedDataParallel, ElasticBucketGroup] = weakref.WeakKeyDictionary()
 
 
-class BucketGroup(dist.ProcessGroup):
+class ElasticBucketGroup(BucketGroup):
     """A group with the same ranks as `elastic`, for one reducer."""
 
     def __init__(self, elastic: ElasticGroup) -> None:
-        super().__init__(elastic.getRank(), elastic.size())  # type: ignore[call-arg]
+        super().__init__(elastic)
         self._elastic = elastic
         self.backend: Any = None  # the inner group's gloo backend: saves a dispatch per bucket
-        self.layout: list[list[int]] | None = None
-        self._parts: list[list[int]] = []  # the parts received so far in the current rebuild
 
     def getRank(self) -> int:  # noqa: N802 - torch's name
-        return self._elastic.getRank()
+        return self._elastic.getRank()  # a spare gets another rank after its warm-up
 
-    def getBackendName(self) -> str:  # noqa: N802 - torch's name
-        return self._elastic.getBackendName()
-
-    def getGroupName(self) -> str:  # noqa: N802 - torch's name
-        return self._elastic.getGroupName()
+    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        return self._elastic.collective(name, arguments, options)
 
     def allreduce(self, tensors: Any, options: Any) -> Any:  # type: ignore[override]
         """All-reduce one bucket. Return the inner group's work, whose future fails if a peer is lost."""
@@ -73,24 +65,14 @@ class BucketGroup(dist.ProcessGroup):
         registry.waits.handed_ns = time.monotonic_ns()
         return work
 
-    def broadcast(self, tensors: Any, options: Any) -> Any:  # type: ignore[override]
-        """Broadcast one part of the layout, the reducer's only broadcast. Raises StepInterrupted on a
-        failure.
-        """
-        (part,) = tensors
-        parts, self._parts = self._parts, []
+    def _fill_part(self, index: int, tensors: list[torch.Tensor], options: Any) -> None:
+        """Raises StepInterrupted if the broadcast fails."""
         if self.layout is not None:
-            part.copy_(torch.tensor(self.layout[len(parts)]))
-        else:
-            self._elastic.collective("broadcast", (tensors, options), {}).wait()
-            if self._elastic.registry.aborted:
-                raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
-        parts.append(part.tolist())
-        if len(parts) == _LAYOUT_PARTS:
-            self.layout = parts
-        else:
-            self._parts = parts
-        return DoneWork(tensors)
+            tensors[0].copy_(torch.tensor(self.layout[index]))
+            return
+        self._elastic.collective("broadcast", (tensors, options), {}).wait()
+        if self._elastic.registry.aborted:
+            raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
 
     def _find_backend(self) -> bool:
         """Look up the gloo backend. Return False if the inner group also has NCCL, or is not connected."""
@@ -100,25 +82,12 @@ class BucketGroup(dist.ProcessGroup):
         return self.backend is not None
 
 
-def _forward_to_elastic(name: str) -> Callable[..., Any]:
-    def collective(self: BucketGroup, *arguments: Any, **options: Any) -> Any:
-        return self._elastic.collective(name, arguments, options)
-
-    collective.__name__ = name
-    return collective
-
-
-for _name in fake_collectives.FAKES:
-    if _name not in vars(BucketGroup):
-        setattr(BucketGroup, _name, _forward_to_elastic(_name))
-
-
 def install_bucket_groups(modules: Iterable[nn.Module]) -> None:
-    """Give the reducer of every DDP wrapper in `modules` a `BucketGroup`. Resetting a wrapper undoes this."""
+    """Give the reducer of every DDP wrapper in `modules` an `ElasticBucketGroup`. Resetting a wrapper undoes this."""
     for wrapper in find_wrappers(modules):
         if isinstance(wrapper, DistributedDataParallel) and isinstance(wrapper.process_group, ElasticGroup):
             if wrapper not in _groups:
-                _groups[wrapper] = BucketGroup(wrapper.process_group)
+                _groups[wrapper] = ElasticBucketGroup(wrapper.process_group)
             _groups[wrapper].backend = None  # release the previous generation's backend
             wrapper.reducer._update_process_group(_groups[wrapper])
 
@@ -140,25 +109,25 @@ def adopt_layouts(store: dist.Store) -> None:
             _adopt(wrapper, group, json.loads(store.get(key)))
 
 
-def known_layouts() -> dict[str, list[list[int]]]:
+def known_layouts() -> dict[str, BucketLayout]:
     """Return the layouts of the wrappers that have rebuilt their buckets."""
     return {key: group.layout for key, _, group in _by_key() if group.layout is not None}
 
 
-def restore_layouts(layouts: Mapping[str, list[list[int]]]) -> None:
+def restore_layouts(layouts: Mapping[str, BucketLayout]) -> None:
     """Adopt the `known_layouts` of an earlier run, before the first step."""
     for key, wrapper, group in _by_key():
         if group.layout is None and key in layouts:
             _adopt(wrapper, group, layouts[key])
 
 
-def _adopt(wrapper: DistributedDataParallel, group: BucketGroup, layout: list[list[int]]) -> None:
+def _adopt(wrapper: DistributedDataParallel, group: ElasticBucketGroup, layout: BucketLayout) -> None:
     group.layout = layout
     wrapper.reducer._push_all_rebuilt_params()
     wrapper.reducer._rebuild_buckets()
 
 
-def _by_key() -> list[tuple[str, DistributedDataParallel, BucketGroup]]:
+def _by_key() -> list[tuple[str, DistributedDataParallel, ElasticBucketGroup]]:
     return [
         (f"buckets/{group._elastic.short_key}/{ordinal}", wrapper, group)
         for wrapper, group in _groups.items()

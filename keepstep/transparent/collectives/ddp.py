@@ -2,8 +2,7 @@
 
 A reducer reads a bucket's result from the tensor that the future returns, so on a CPU it reads the log's buffer.
 
-After its first backward pass, a reducer rebuilds its buckets in the order of rank 0's gradients, which it
-broadcasts. The layout affects rounding, and a replacement must broadcast only if the lost rank would have.
+A replacement must broadcast a layout only if the lost rank would have.
 """
 
 from __future__ import annotations
@@ -23,59 +22,48 @@ from keepstep.transparent.collectives.connections.direct import DirectWork
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.scratch import copy_all
 from keepstep.transparent.collectives.operations.work import PendingWork
-from keepstep.worker.groups.forwarding import ForwardingGroup
+from keepstep.worker.groups.buckets import BucketGroup, BucketLayout
 from keepstep.worker.groups.work import DoneWork
-
-Layout = list[list[int]]
-_LAYOUT_PARTS = 2  # the parameters' order with the number of buckets, then the buckets' sizes
 
 
 class _RebuildCancelledError(Exception):
     """Leaves a rebuild before the reducer has changed anything."""
 
 
-class BucketGroup(ForwardingGroup):
+class LoggedBucketGroup(BucketGroup):
     """The group of one reducer, with the same ranks as `group`.
 
     Attributes:
-        layout: The layout that the ranks have agreed on. The next rebuild uses it without communicating.
         proposal: What this rank contributes to the next rebuild, in place of its reducer's own order.
         has_reduced: The reducer has run a backward pass.
     """
 
     def __init__(self, group: LoggedGroup) -> None:
-        super().__init__(group.getGroupName(), group.getRank(), group.size())
+        super().__init__(group)
         self._group = group
-        self.layout: Layout | None = None
-        self.proposal: Layout | None = None
+        self.proposal: BucketLayout | None = None
         self.has_reduced = False
-        self._parts: Layout = []  # of the current rebuild
         self._is_probing = False
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        if name == "broadcast":  # a reducer broadcasts nothing but the layout
-            return self._broadcast_part(*arguments)
         # The reducer expects its map of used parameters, which has integers, to be reduced in place.
         is_bucket = name == "allreduce" and arguments[0][0].is_floating_point()
         self.has_reduced = True
         mode = Mode.BUCKET if is_bucket else Mode.SINGLE
         return self._group.issue(self._group, [(name, arguments, options)], mode)
 
-    def _broadcast_part(self, tensors: list[torch.Tensor], options: Any) -> DoneWork:
-        parts, self._parts = self._parts, []
+    def _fill_part(self, index: int, tensors: list[torch.Tensor], options: Any) -> None:
         if (known := self.layout or self.proposal) is not None:
-            copy_all(tensors, [torch.tensor(known[len(parts)], dtype=tensors[0].dtype, device="cpu")])
+            copy_all(tensors, [torch.tensor(known[index], dtype=tensors[0].dtype, device="cpu")])
         if self.layout is None and not self._is_probing:
             self._group.collective("broadcast", (tensors, options), {}).wait()
-        parts.append(tensors[0].tolist())
-        if len(parts) < _LAYOUT_PARTS:
-            self._parts = parts
-        elif self._is_probing:
-            self.proposal = parts
+
+    def _accept_layout(self, layout: BucketLayout) -> None:
+        if self._is_probing:
+            self.proposal = layout
             raise _RebuildCancelledError
-        else:
-            self.layout, self.proposal = parts, None
-        return DoneWork(tensors)
+        self.layout = layout
+        self.proposal = None
 
     def probe(self, reducer: Any) -> None:
         """Set `proposal` if a rebuild is due. A reducer has no other way to tell."""
@@ -91,7 +79,9 @@ class Reducers:
 
     def __init__(self) -> None:
         # Keeps the Python objects alive: a reducer holds only their C++ base.
-        self._groups: weakref.WeakKeyDictionary[Any, tuple[int, BucketGroup]] = weakref.WeakKeyDictionary()
+        self._groups: weakref.WeakKeyDictionary[Any, tuple[int, LoggedBucketGroup]] = (
+            weakref.WeakKeyDictionary()
+        )
         self._count = 0
 
     def install(self) -> None:
@@ -107,7 +97,7 @@ class Reducers:
         def method(wrapper: Any, *arguments: Any, **options: Any) -> None:
             original(wrapper, *arguments, **options)
             if isinstance(wrapper.process_group, LoggedGroup):
-                group = BucketGroup(wrapper.process_group)
+                group = LoggedBucketGroup(wrapper.process_group)
                 wrapper.reducer._update_process_group(group)
                 self._groups[wrapper] = (self._count, group)
                 self._count += 1

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from keepstep.model_aware.collectives.ddp import BucketGroup
+from keepstep.model_aware.collectives.ddp import ElasticBucketGroup
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.loop.cuda_timing import install
 from tests.unit.worker.fake_gpu import Gpu
@@ -51,7 +51,7 @@ def test_wait_time_is_counted_for_all_but_the_late_rank(waits_in: str, clock: st
         waits, began_ns = group.registry.waits, time.monotonic_ns()
         waits.take(0)
         time.sleep(LATE_S if rank == 2 else 0.0)  # compute time
-        asked: Any = BucketGroup(group) if waits_in == "DDP's reducer" else group
+        asked: Any = ElasticBucketGroup(group) if waits_in == "DDP's reducer" else group
         bucket = asked.allreduce([torch.ones(100)], torch.distributed.AllreduceOptions())
         if waits_in != "Python":
             bucket.get_future().wait()
