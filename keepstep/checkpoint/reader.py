@@ -11,7 +11,7 @@ import json
 import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import (
@@ -27,6 +27,13 @@ if TYPE_CHECKING:
 
     from keepstep.checkpoint.data_files import Range
     from keepstep.checkpoint.pieces import ShardPosition
+
+
+class SavedTensorSpec(NamedTuple):
+    """A saved tensor's dtype name, such as "float32", and the shape of the rank's shard."""
+
+    dtype: str
+    shape: tuple[int, ...]
 
 
 class PartReader:
@@ -66,8 +73,9 @@ class PartReader:
             self.info: dict[str, Any] = index["info"]
             self._blobs: dict[str, Range] = index["blobs"]
             self._tensors: dict[str, dict[str, Any]] = index["tensors"]
-            self.specs: dict[str, tuple[str, tuple[int, ...]]] = {
-                name: (entry["dtype"], tuple(entry["shape"])) for name, entry in self._tensors.items()
+            self.specs = {
+                name: SavedTensorSpec(entry["dtype"], tuple(entry["shape"]))
+                for name, entry in self._tensors.items()
             }
 
     def part_of(self, rank: int) -> PartReader:

@@ -17,7 +17,7 @@ from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.changed_settings import ScriptSettings
-from keepstep.model_aware.checkpointing.optimizer_state import state_name, state_tensors
+from keepstep.model_aware.checkpointing.optimizer_state import state_tensors
 from keepstep.model_aware.checkpointing.saved_state import (
     RECORD_BLOB,
     VALUES_BLOB,
@@ -42,7 +42,7 @@ UNPROTECTED = "protection was off when it was saved, so it may lack state"
 
 def model_tensors(protected: Protected) -> dict[str, Tensor]:
     """Return the parameters, buffers and registered tensors, without optimizer state."""
-    state = {state_name(*described[:3]) for described, _ in state_tensors(protected)}
+    state = {described.name for described, _ in state_tensors(protected)}
     return {name: tensor for name, tensor in protected.whole_tensors().items() if name not in state}
 
 
@@ -82,7 +82,7 @@ class StateCapture:
         With ZeRO, a parameter is saved only by its owner, because a failure may have left the copies stale.
         """
         protected = self._protected
-        state = {state_name(*described[:3]): tensor for described, tensor in state_tensors(protected)}
+        state = {described.name: tensor for described, tensor in state_tensors(protected)}
         copied = protected.copied_names()
         owned = {name: tensor for name, tensor in model_tensors(protected).items() if name not in copied}
         return owned | state | self._gradients()
@@ -143,10 +143,10 @@ class StateCapture:
         """Name the tensors for plain PyTorch, and group them so that replicas share as many files as possible."""
         paths = self._module_paths() | self._first_paths
         groups = {name: "gradients" for name in tensors if name.endswith(SUFFIX)}
-        for owner, parameter, key, _, _ in described:
-            name = state_name(owner, parameter, key)
-            groups[name] = f"state of {owner}"
-            paths[name] = [state_path(owner, parameter, key, paths.get(parameter, ()))]
+        for state in described:
+            groups[state.name] = f"state of {state.optimizer}"
+            parameter_paths = paths.get(state.parameter, ())
+            paths[state.name] = [state_path(state.optimizer, state.parameter, state.key, parameter_paths)]
         groups |= dict.fromkeys(
             [*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank"
         )

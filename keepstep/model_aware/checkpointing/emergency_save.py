@@ -15,7 +15,6 @@ from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
 from keepstep.model_aware.checkpointing.capture import StateCapture
 from keepstep.model_aware.checkpointing.mirrored_part import ScratchRank, mirrored_values
-from keepstep.model_aware.checkpointing.optimizer_state import state_name
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState
 from keepstep.model_aware.checkpointing.state_layout import StateLayout
 from keepstep.model_aware.collectives import ddp
@@ -167,7 +166,7 @@ class ModelAwareEmergencySaver:
         state = dataclasses.replace(
             state,
             values=state.values | {"others": others},
-            state_tensors=[one for one in state.state_tensors if state_name(*one[:3]) not in own],
+            state_tensors=[entry for entry in state.state_tensors if entry.name not in own],
             gradients=state.gradients and [name for name in state.gradients if name not in omitted],
             omitted=sorted(own.union(state.omitted)),
             replica=self._replicas.source_data(),

@@ -14,7 +14,6 @@ from keepstep.checkpoint.pieces import Piece
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.capture import state_path
-from keepstep.model_aware.checkpointing.optimizer_state import state_name
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState, StateTensor
 from keepstep.model_aware.checkpointing.state_layout import StateLayout
 from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
@@ -145,7 +144,10 @@ class ScratchRank:
     def _optimizer_state(self, pieces: list[Piece]) -> tuple[list[StateTensor], dict[str, dict[str, Any]]]:
         """Append the state tensors to `pieces`. Returns their descriptions and the optimizers' other state."""
         state_layout = self._state_layout
-        known = {one[:3]: one[4] for one in state_layout.state_tensors}
+        known = {
+            (state.optimizer, state.parameter, state.key): state.distribution
+            for state in state_layout.state_tensors
+        }
         described: list[StateTensor] = []
         plain: dict[str, dict[str, Any]] = {}
         for owner, optimizer in self._optimizers.items():
@@ -158,8 +160,9 @@ class ScratchRank:
                     usual = like.distribution if value.shape == like.shape and key != "step" else None
                     # It may be newer than the state layout.
                     distribution = known.get((owner, name, key), usual)
-                    described.append((owner, name, key, value.is_cpu or like.on_host, distribution))
+                    state = StateTensor(owner, name, key, value.is_cpu or like.on_host, distribution)
+                    described.append(state)
                     position = like.position if distribution == like.distribution else None
                     paths = (state_path(owner, name, key, like.paths),)
-                    pieces.append(Piece(state_name(owner, name, key), value, paths, owner, position))
+                    pieces.append(Piece(state.name, value, paths, owner, position))
         return described, plain

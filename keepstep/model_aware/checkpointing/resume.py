@@ -96,15 +96,15 @@ def _check_names(
 
 
 def _load_tensors(reader: PartReader | ResizedPart, protected: Protected, saved: SavedRankState) -> None:
-    derived = {optimizer_state.state_name(*one[:3]) for one in saved.state_tensors}.union(
-        saved.gradients or ()
-    )
+    derived = {state.name for state in saved.state_tensors}.union(saved.gradients or ())
     specs = {name: spec for name, spec in reader.specs.items() if name not in derived}
     targets = _model_targets(reader, protected, specs, saved.omitted)
     owned = {(owner, name) for owner, _, name, _ in optimizer_state.owned_parameters(protected)}
-    for owner, name, *_ in saved.state_tensors:
-        if (owner, name) not in owned:
-            raise UsageError(f"{owner} updates {name} in the checkpoint, but not in the script")
+    for state in saved.state_tensors:
+        if (state.optimizer, state.parameter) not in owned:
+            raise UsageError(
+                f"{state.optimizer} updates {state.parameter} in the checkpoint, but not in the script"
+            )
     targets |= optimizer_state.allocate(protected, saved.state_tensors, reader.specs)
     parameters = protected.parameters()
     fit_gradients(parameters, set(saved.gradients or ()))

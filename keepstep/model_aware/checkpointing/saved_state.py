@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.worker.mirror.distribution import Distribution
 from keepstep.worker.tensors import serialization
@@ -12,8 +12,20 @@ from keepstep.worker.tensors import serialization
 VALUES_BLOB, RECORD_BLOB = "values", "record"
 RECORD_LOST = "the rank's per-rank state was lost before the checkpoint was saved"
 
-# The optimizer, parameter and key of a state tensor, whether it is in host memory, and its distribution.
-StateTensor = tuple[str, str, str, bool, Distribution]
+
+class StateTensor(NamedTuple):
+    """Describes `optimizer.state[parameter][key]` by names. It is stored as a plain tuple in this order."""
+
+    optimizer: str
+    parameter: str
+    key: str
+    on_host: bool
+    distribution: Distribution
+
+    @property
+    def name(self) -> str:
+        """The name that `Protected` gives to the tensor."""
+        return f"{self.optimizer}/{self.parameter}/{self.key}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,10 +60,14 @@ class SavedRankState:
 
     def to_bytes(self) -> bytes:
         """Raises UnpackableError."""
-        return serialization.to_bytes({one.name: getattr(self, one.name) for one in dataclasses.fields(self)})
+        content = {entry.name: getattr(self, entry.name) for entry in dataclasses.fields(self)}
+        content["state_tensors"] = [tuple(state) for state in self.state_tensors]
+        return serialization.to_bytes(content)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SavedRankState:
         """Ignores fields that a later release has added to this format. Raises WireError."""
         content = serialization.from_bytes(data)
-        return cls(**{one.name: content[one.name] for one in dataclasses.fields(cls) if one.name in content})
+        content["state_tensors"] = [StateTensor(*stored) for stored in content["state_tensors"]]
+        known = {entry.name for entry in dataclasses.fields(cls)}
+        return cls(**{name: value for name, value in content.items() if name in known})

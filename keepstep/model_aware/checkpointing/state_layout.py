@@ -51,7 +51,9 @@ class StateLayout:
     setup: bytes = b""
 
     def to_bytes(self) -> bytes:
-        return serialization.to_bytes(dataclasses.asdict(self))
+        content = dataclasses.asdict(self)
+        content["state_tensors"] = [tuple(state) for state in self.state_tensors]
+        return serialization.to_bytes(content)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> StateLayout:
@@ -61,4 +63,5 @@ class StateLayout:
             name: TensorLayout(**one | {"position": one["position"] and ShardPosition(**one["position"])})
             for name, one in content["tensors"].items()
         }
+        content["state_tensors"] = [StateTensor(*stored) for stored in content["state_tensors"]]
         return cls(**content)
