@@ -3,6 +3,7 @@
 import ast
 import collections
 import graphlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -87,6 +88,14 @@ def test_every_module_has_a_docstring():
         if not ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
     ]
     assert not missing
+
+
+def test_each_top_level_package_says_where_to_start_reading():
+    for path in (ROOT / "keepstep").glob("*/__init__.py"):
+        docstring = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
+        names = re.findall(r"`([\w./]+(?:\.py|/))`", docstring)
+        assert "Start with" in docstring and names, path
+        assert not [name for name in names if not (path.parent / name).exists()], path
 
 
 def test_only_entry_points_import_integrations(graph):

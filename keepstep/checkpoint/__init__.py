@@ -1,4 +1,5 @@
 """Checkpoint storage for both modes. docs/reference/checkpoint-format.md describes the files.
 
-Importing `layout`, `manifest` or `reader` does not import torch. Agents list, commit and delete checkpoints.
+Start with `layout.py` for the files' names, then read `writer.py` and `reader.py`. Agents list, commit and
+delete checkpoints, so importing `layout`, `manifest` or `reader` does not import torch.
 """

@@ -1,3 +1,5 @@
-"""The job controller: receives agent events, runs the core state machine, writes the ledger and executes
-actions.
+"""The job's controller, which does the I/O for the state machine in `keepstep.core.job`.
+
+Start with `controller.py`, whose loop receives an event, steps the machine and executes its actions.
+`persistence.py` writes decisions to the ledger before they are executed.
 """

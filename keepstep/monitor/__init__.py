@@ -1,3 +1,5 @@
-"""Node health monitoring. Each source turns one system's data into signals; the policy in the core acts on
-them.
+"""Monitor the health of nodes and networks. `keepstep.core.policy` acts on the resulting signals.
+
+Start with `source.py`, the interface by which `sources/` turns each system's data into signals. `runner.py`
+polls the sources, and `network/` probes the links between nodes.
 """

@@ -1,5 +1,5 @@
 """The one mechanism by which Keepstep changes other people's code. It needs only the standard library.
 
-Start with `patches`, which replaces attributes and can undo that. `registry` installs the patches for a library
-wholly or not at all.
+Start with `patches.py`, which replaces attributes and can undo that. `registry.py` installs the patches for a
+library wholly or not at all.
 """

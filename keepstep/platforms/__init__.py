@@ -1,1 +1,4 @@
-"""Integrations with cluster schedulers."""
+"""Submit jobs to cluster schedulers, and ask them for machines.
+
+Start with `api.py`, which has what `slurm/` and `kubernetes/` share.
+"""

@@ -1,1 +1,4 @@
-"""The released import paths of `keepstep.model_aware`."""
+"""The released import paths of `keepstep.model_aware`.
+
+Start with `../model_aware/api.py`, which has the implementation.
+"""
