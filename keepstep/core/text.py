@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
@@ -36,3 +37,11 @@ def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
 def name_ranks(ranks: Sequence[int]) -> str:
     """Format ascending ranks with their noun: "rank 2", "ranks 0-3"."""
     return f"rank{'s' * (len(ranks) != 1)} {numbers(ranks)}"
+
+
+def error_line(summary: str) -> str:
+    """Return an exception's first line, and the next one if that ends with a colon.
+
+    PyTorch adds several lines of the same advice to each CUDA error.
+    """
+    return re.sub(r":[ \t]*\n\s*", ": ", summary).partition("\n")[0]

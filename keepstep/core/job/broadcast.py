@@ -38,7 +38,8 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
-    state.log(f"generation {generation.number}: {reason}")
+    logged = reason if state.incident is None else state.incident.without_causes(reason)
+    state.log(f"generation {generation.number}: {logged}")
     update_mirrors(state, now_s)
     announce(state, reason)
     for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):

@@ -19,10 +19,11 @@ from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks, try_another_size
 from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
-from keepstep.core.state.incident import SCRIPT_ERROR
+from keepstep.core.state.incident import MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.text import error_line
 from keepstep.exit_codes import EXIT_USAGE
 
 DONE_PHASE = "DONE"  # the phase's name in the shared-memory segment
@@ -214,31 +215,43 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     if is_warming_up(state, event.worker) and not event.hardware:
         return  # its exit counts as a failed warm-up
     name = state.name(event.worker)
-    state.log(f"{name}: {event.summary}\n{event.traceback}".rstrip(), "error")
+    cause = error_line(event.summary)
     worker.step = max(worker.step, event.step)
     advance_published(state, event.worker, event.published)
-    if state.is_member(event.worker):
-        if event.hardware and state.config.observe and not state.lifecycle.finishing:
-            observe_hardware(state, worker, event.summary, now_s)
-        elif event.hardware and not state.lifecycle.finishing:
-            if worker.active:
-                first_line = event.summary.partition("\n")[0]  # PyTorch adds the same advice to each
-                text = f"failed with a hardware error ({first_line})"
-                count_slot_failure(state, worker, now_s, conclusive=True)
-                member_lost(state, worker, "hardware", text, now_s, None, event.summary)
-                state.kill(event.worker, event.summary)
-            return
-    elif state.generations and not state.lifecycle.restarting:
+    loses_rank = event.hardware and state.is_member(event.worker) and not state.lifecycle.finishing
+    if loses_rank and not state.config.observe and worker.active:
+        _hardware_failed(state, worker, event, now_s)
+        return
+    # A traceback ends with the whole summary.
+    details = f"{cause}\n{event.traceback}" if event.traceback else event.summary
+    state.log(f"{name}: {details}".rstrip(), "error")
+    if loses_rank and not state.config.observe:
+        return  # it was declared lost for another reason already
+    if loses_rank:
+        observe_hardware(state, worker, cause, now_s)
+    elif not state.is_member(event.worker) and state.generations and not state.lifecycle.restarting:
         state.log(f"{name} failed during warm-up; replacing it, no rank is affected", "warning")
         state.kill(event.worker, event.summary)
         return
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
     culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
-    reason = f"{culprit} failed in {name}{where}: {event.summary}"
+    reason = f"{culprit} failed in {name}{where}: {cause}"
     until_s = now_s + (state.config.exit_wait_s if event.exits else 0.0)
     state.lifecycle.begin_ending(
         PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
     )
+
+
+def _hardware_failed(state: JobState, worker: Worker, event: ScriptFailed, now_s: float) -> None:
+    """Replace the rank. The log gets one line, and the incident keeps the traceback of its first such error."""
+    text = f"failed with a hardware error ({error_line(event.summary)})"
+    count_slot_failure(state, worker, now_s, conclusive=True)
+    member_lost(state, worker, "hardware", text, now_s, None, event.summary)
+    state.kill(event.worker, event.summary)
+    incident = state.incident
+    if incident is not None and sum(victim.cause == "hardware" for victim in incident.victims) == 1:
+        lines = event.traceback[-MAX_TRACEBACK_CHARS:].splitlines()
+        incident.evidence.setdefault(str(worker.number), {TRACEBACK: lines})
 
 
 def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:

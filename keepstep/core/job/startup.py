@@ -70,7 +70,7 @@ def restart_all_ranks(
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
     origin = "the newest checkpoint" if state.checkpoints.saved_step else "the start of the script"
-    state.log(f"{reason}: restarting all ranks from {origin}", "warning")
+    state.log(f"{state.incident.without_causes(reason)}: restarting all ranks from {origin}", "warning")
     discard_ranks(state, reason, now_s)
 
 

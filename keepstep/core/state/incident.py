@@ -102,6 +102,7 @@ WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's work
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended because the script failed
 TRACEBACK = "traceback"  # key of `evidence`: that of the first exception that was retried
+MAX_TRACEBACK_CHARS = 4000  # each ledger entry of the incident repeats the traceback
 STALL = "stall"  # key of `evidence`: a stall caused the recovery, "running_s" after the last step
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
@@ -200,6 +201,16 @@ class Incident:
             self.victims.insert(0, victim)
         else:
             self.victims.append(victim)
+
+    def without_causes(self, reason: str) -> str:
+        """Shorten a decision's reason for the log, which has already said why each victim failed."""
+        short = {
+            victim.reason: f"rank {victim.rank}: worker {victim.worker} failed" for victim in self.victims
+        }
+        if self.reason in short:
+            reason = reason.replace(self.reason, short[self.reason])
+        # Further victims are listed between semicolons. There may be too many to search for each.
+        return "; ".join(short.get(part, part) for part in reason.split("; "))
 
     def decide(self, generation: Generation, replacements: Mapping[int, int], now_s: float) -> None:
         """Record a new generation. Time spent in earlier generations now counts toward the decide or warm-up phase."""

@@ -22,14 +22,14 @@ from keepstep.core.job.restoring import (
     reserve_own_slot,
     restore_failed,
 )
-from keepstep.core.state.incident import EXCEPTION, SCRIPT_ERROR, TRACEBACK
+from keepstep.core.state.incident import EXCEPTION, MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit
+from keepstep.core.text import error_line
 
 GATHER_S = 3.0  # how long the other ranks have, after each exception, to raise one too
 MAX_RETRIES = 5
 BUDGET_PERIOD_S = 3600.0
-MAX_STORED_CHARACTERS = 4000  # each ledger entry of the incident repeats the traceback
 
 
 def exception_raised(state: JobState, event: ExceptionRaised, now_s: float) -> None:
@@ -104,9 +104,11 @@ def _was_retried(state: JobState, error: ExceptionRaised) -> bool:
 def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
     """Roll back or end the job, as for any rank that cannot be restored. The script's own error would recur then."""
     for error in errors:
-        state.log(f"{state.name(error.worker)}: {error.summary}\n{error.traceback}".rstrip(), "error")
+        state.log(
+            f"{state.name(error.worker)}: {error_line(error.summary)}\n{error.traceback}".rstrip(), "error"
+        )
         state.recovery.last_exit_code = error.exit_code
-        reason = f"it raised an exception while it repeated step {error.step} ({error.summary})"
+        reason = f"it raised an exception while it repeated step {error.step} ({error_line(error.summary)})"
         failure = RestoreFailed(
             worker=error.worker, rank=state.member_ranks[error.worker], reason=reason, retry=False
         )
@@ -130,7 +132,7 @@ def _ends_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float
     state.lifecycle.begin_ending(
         PendingExit(
             exit_code=original.exit_code,
-            reason=f"the script failed in {name} at step {original.step}: {original.summary}",
+            reason=f"the script failed in {name} at step {original.step}: {error_line(original.summary)}",
             until_s=now_s + state.config.exit_wait_s,
             awaits=errors[0].worker,
             keeps_exit_code=True,
@@ -173,7 +175,7 @@ def _retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> 
     for position, error in enumerate(errors):
         worker = state.members.workers[error.worker]
         retries.retried[state.member_ranks[error.worker]] = error
-        first_line = error.summary.partition("\n")[0]
+        first_line = error_line(error.summary)
         member_lost(
             state, worker, EXCEPTION, f"raised an exception ({first_line})", now_s, retries.first_raised_s
         )
@@ -183,6 +185,6 @@ def _retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> 
         state.kill(error.worker, error.summary)
     first = errors[0]
     assert state.incident is not None
-    state.incident.evidence.setdefault(TRACEBACK, first.traceback[-MAX_STORED_CHARACTERS:])
+    state.incident.evidence.setdefault(TRACEBACK, first.traceback[-MAX_TRACEBACK_CHARS:])
     state.recovery.last_exit_code = first.exit_code
     state.log(f"a replacement retries step {first.step} once, after\n{first.traceback}".rstrip(), "warning")

@@ -66,6 +66,32 @@ def test_hardware_exception_is_treated_as_a_death() -> None:
     assert job.generation.ranks == (0, 3, 2)
 
 
+CUDA_ERROR = "RuntimeError: CUDA error: launch failure\nFor debugging consider CUDA_LAUNCH_BLOCKING=1"
+
+
+@pytest.mark.parametrize("workers", [(1,), (0, 1, 2)], ids=["replaced", "rolled back"])
+def test_log_names_each_hardware_error_once_in_one_line(workers) -> None:
+    job = training()
+    for worker in workers:
+        job.send(ScriptFailed(worker=worker, summary=CUDA_ERROR, traceback=CUDA_ERROR, hardware=True))
+    job.advance_time(0.02)
+    log = job.log_text()
+    assert "takes over" in log or "restarting all ranks" in log
+    assert log.count("launch failure") == len(workers) and "For debugging" not in log
+    assert job.machine.state.incident.evidence[str(workers[0])] == {"traceback": CUDA_ERROR.splitlines()}
+
+
+@pytest.mark.parametrize(
+    ("summary", "ending"),
+    [(CUDA_ERROR, "launch failure"), ("ImportError: \nneeds x\nFor debugging", "ImportError: needs x")],
+)
+def test_only_the_traceback_has_the_whole_text_of_a_script_error(summary, ending) -> None:
+    job = training()
+    job.send(ScriptFailed(worker=1, summary=summary, traceback=summary))
+    [end] = of(EndJob, job.die(1, status=1))
+    assert end.reason.endswith(ending) and job.log_text().count("For debugging") == 1
+
+
 def test_warm_up_failure_never_ends_the_job() -> None:
     job = training()
     job.send(ScriptFailed(worker=3, summary="ValueError: no", traceback="..."))
