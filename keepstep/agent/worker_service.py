@@ -19,7 +19,7 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
-from keepstep.core.job.validation import validate_report
+from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.core.message import ExitReason, WorkerEvent
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
@@ -131,7 +131,7 @@ class WorkerService:
         newest = (
             (-1 if membership.generation is None else membership.generation) if membership.certain else None
         )
-        reason = validate_report(message, world_size=world_size, newest=newest)
+        reason = why_report_is_impossible(message, world_size=world_size, newest=newest)
         if reason is not None:
             raise WireError(f"{type(message).__name__} of worker {worker}: {reason}")
         if isinstance(message, _RANK_STATE_MESSAGES) and not membership.may_report_for(worker, message.rank):

@@ -15,7 +15,7 @@ from typing import Any
 from keepstep.config.addresses import Endpoint
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.wire.address import parse_address
-from keepstep.wire.tls import TlsFiles, explain, wait_for_rejection
+from keepstep.wire.tls import TlsFiles, failure_reason, wait_for_rejection
 
 ATTEMPT_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20
@@ -64,7 +64,7 @@ def probe_controller(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> Co
         answer = connection.getresponse()
         status, text = answer.status, answer.read(MAX_RESPONSE_BYTES)
     except ssl.SSLError as error:
-        raise UsageError(explain(error, peer) or str(error)) from None
+        raise UsageError(failure_reason(error, peer) or str(error)) from None
     except (http.client.RemoteDisconnected, http.client.BadStatusLine, ConnectionResetError) as error:
         if tls is not None and verifying_certificate:
             raise UsageError(

@@ -44,7 +44,7 @@ def unreachable_rules(policy: Policy) -> Iterator[tuple[str, str]]:
         before = next((one for one in earlier if _covers(one, rule)), None)
         if before is not None:
             yield rule.name, f"the earlier rule {before.name!r} takes every signal that it matches"
-        elif (why := _unknown_signal(rule) or _too_often(rule)) is not None:
+        elif (why := _unknown_signal(rule) or _why_window_is_too_short(rule)) is not None:
             yield rule.name, why
 
 
@@ -76,7 +76,7 @@ def _unknown_signal(rule: Rule) -> str | None:
     return f"{rule.source} sends no {rule.kind!r}, only {', '.join(sorted(known_kinds))}"
 
 
-def _too_often(rule: Rule) -> str | None:
+def _why_window_is_too_short(rule: Rule) -> str | None:
     """Return a reason if the rule needs more readings than its window can contain."""
     if rule.above is None and not rule.over_limit:
         return None

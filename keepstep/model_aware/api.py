@@ -510,7 +510,7 @@ class Run:
             return iter(passthrough.PlainLoop(loader, epochs, until))
         session = worker.session
         unprotected = functools.partial(self._unprotected_steps, loader, epochs, until)
-        if reason := worker.unmanaged.obstacle():
+        if reason := worker.unmanaged.unsupported_reason():
             return unprotected(reason)
         cursor = None if loader is None else cursor_for(session, loader, epochs)
         session.protected.check(symmetric=worker.promotion.symmetric)
@@ -539,7 +539,7 @@ class Run:
         self, worker: _Worker, loop: Loop, unprotected: Callable[[str], Iterator[Any]]
     ) -> Iterator[Step]:
         session = worker.session
-        if reason := worker.unmanaged.obstacle():  # join() was entered after run.steps() was called
+        if reason := worker.unmanaged.unsupported_reason():  # join() was entered after run.steps() was called
             yield from unprotected(reason)
             return
         worker.unmanaged.start_protected_loop()

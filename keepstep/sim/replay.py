@@ -120,7 +120,9 @@ def replay(
         repairs = sorted(job.repairs)
         now_s = _starts_again_s(month, job.ended_s + month.start_s, repairs)
         while len(found) < len(trace) and (failure := trace[len(found)]).time_h * HOUR_S < now_s:
-            found.append(Resolved(failure=failure, how="down", kept=False, stalled_s=0.0, reason=job.why))
+            found.append(
+                Resolved(failure=failure, how="down", kept=False, stalled_s=0.0, reason=job.end_reason or "")
+            )
             advance()
     order = {id(failure): place for place, failure in enumerate(failures)}
     counted = [
@@ -171,8 +173,8 @@ class _Job(FleetSimulation):
         return self._end is not None
 
     @property
-    def why(self) -> str:
-        return self._end.reason if self._end is not None else ""
+    def end_reason(self) -> str | None:
+        return self._end.reason if self._end is not None else None
 
     @property
     def ended_s(self) -> float:
@@ -199,9 +201,11 @@ class _Job(FleetSimulation):
         while not self.ended and (self._injected < count or self._machine.state.incident or self._fresh()):
             self._next("training did not resume")
         for covered in self._of_incident.values():  # still open when the job ended
-            self._record(covered, "unresolved", self.why)
+            self._record(covered, "unresolved", self.end_reason or "")
         self._record(
-            [failure for _, failure in self._waiting], "unresolved" if self.ended else "nothing", self.why
+            [failure for _, failure in self._waiting],
+            "unresolved" if self.ended else "nothing",
+            self.end_reason or "",
         )
 
     def _fresh(self) -> bool:

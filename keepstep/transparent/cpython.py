@@ -713,8 +713,8 @@ def set_read_ahead(file: io.TextIOWrapper[Any], unread: str, decoder_state: obje
 # ---- the self-test ------------------------------------------------------------------------------
 
 
-def unsupported_build() -> str:
-    """Return why the offsets do not apply to this interpreter, or "". Reads no memory."""
+def why_build_is_unsupported() -> str | None:
+    """Return why the offsets do not apply to this interpreter, or None. Reads no memory."""
     name, version = sys.implementation.name, sys.version_info
     if name != "cpython" or not (3, 11) <= version[:2] <= (3, 14):
         return f"transparent mode needs CPython 3.11 to 3.14, and this is {name} {version[0]}.{version[1]}"
@@ -726,13 +726,13 @@ def unsupported_build() -> str:
         return "transparent mode does not support debug builds of Python"
     if version[:2] == (3, 14) and (machine := os.uname().machine) not in _COUNT_WRITE:
         return f"transparent mode needs Python 3.13 or earlier on {machine}"
-    return ""
+    return None
 
 
 @functools.cache
 def self_test() -> str:
     """Return why this interpreter's frames cannot be copied, or "" if they can."""
-    if reason := unsupported_build():
+    if reason := why_build_is_unsupported():
         return reason
     for check in (
         _check_containers,

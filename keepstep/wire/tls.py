@@ -128,7 +128,7 @@ def wait_for_rejection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
         sock.settimeout(before_s)
 
 
-def explain(error: OSError, peer: str) -> str | None:
+def failure_reason(error: OSError, peer: str) -> str | None:
     """Return a one-line reason for a failed TLS connection to `peer`, or None if TLS is not the cause."""
     if isinstance(error, ssl.SSLCertVerificationError):
         code = error.verify_code

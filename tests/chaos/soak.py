@@ -286,7 +286,7 @@ class FaultInjectedJob:
             if strike.injected and strike.worker is not None:
                 self._note(f"{strike.fault.kind} {strike.fault}", strike.worker)
             else:
-                self._miss(strike.why_not(self._plan.steps))
+                self._miss(strike.why_not_injected(self._plan.steps))
                 if strike.worker is not None:
                     self._faulted.add(strike.worker)
         reports = job.reader.reports

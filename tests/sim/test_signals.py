@@ -120,7 +120,7 @@ def test_jobs_finish_on_unhealthy_machines_within_the_migration_limit(
 
 
 def test_ranks_exceed_the_migration_limit_if_it_is_not_enforced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PolicyEngine, "_rejection", lambda *_: "")
+    monkeypatch.setattr(PolicyEngine, "_rejection_reason", lambda *_: None)
     assert any("was moved" in why for _, why in failing_seeds(Policy(rules=EAGER, moves_per_rank_per_hour=2)))
 
 

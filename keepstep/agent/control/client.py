@@ -27,7 +27,7 @@ from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_relative_time
-from keepstep.wire.tls import TlsFiles, explain
+from keepstep.wire.tls import TlsFiles, failure_reason
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
@@ -226,7 +226,7 @@ class ControllerConnection:
     def _report_error(self, error: Exception) -> None:
         """Report TLS errors such as an expired certificate once each. Log other errors at debug level."""
         log.debug("no connection to the controller: %s", error)
-        problem = explain(error, "the controller") if isinstance(error, OSError) else None
+        problem = failure_reason(error, "the controller") if isinstance(error, OSError) else None
         if problem is not None:
             self._log_once(problem)
 

@@ -155,7 +155,7 @@ class PeerService:
                 return StoreHandler(self._store, send)
             case "keep":
                 return BackupHandler(
-                    hello.worker, self.backups, send, self._validate_record, self.records.chunk
+                    hello.worker, self.backups, send, self._why_record_is_invalid, self.records.chunk
                 )
             case "mirror":
                 self.mirrors.server.world_size = self.world_size
@@ -163,7 +163,7 @@ class PeerService:
             case _:  # "agent": the listener rejects all other roles
                 return AgentHandler(self._answer, self._take, self.on_failover_message, self._node, send)
 
-    def _validate_record(self, worker: int, record: RecordSent) -> str | None:
+    def _why_record_is_invalid(self, worker: int, record: RecordSent) -> str | None:
         """Return why a remote worker's record is invalid, or None. The worker may know newer generations."""
         if record.rank >= self.world_size:
             return f"there is no rank {record.rank}"

@@ -33,8 +33,8 @@ POLL_INTERVAL_S = 0.02
 DRIVER_TIMEOUT_S = 2.0  # extra time for the driver to respond
 
 
-def wait_until_gpu_free(device: str, ended: Collection[int], limit_s: float) -> str:
-    """Wait until `device` lists none of these processes. Return "" on success, or else the reason.
+def why_gpu_stays_busy(device: str, ended: Collection[int], limit_s: float) -> str | None:
+    """Wait until `device` lists none of these processes. Return None on success, or else the reason.
 
     `device` is an index or a UUID, as in CUDA_VISIBLE_DEVICES.
     """
@@ -43,7 +43,7 @@ def wait_until_gpu_free(device: str, ended: Collection[int], limit_s: float) -> 
     thread = threading.Thread(target=_query_driver, args=(device, set(ended), limit_s, left), daemon=True)
     thread.start()
     thread.join(limit_s + DRIVER_TIMEOUT_S)
-    return "".join(left)
+    return "".join(left) or None
 
 
 def _query_driver(device: str, ended: set[int], limit_s: float, left: set[str]) -> None:
@@ -241,7 +241,7 @@ class BackfillRunner:
                 if self._shutting_down:
                     break
             await asyncio.sleep(1.0 if warned else SWEEP_INTERVAL_S)
-        if why := await asyncio.to_thread(wait_until_gpu_free, run.device, run.seen, DEVICE_LIMIT_S):
+        if why := await asyncio.to_thread(why_gpu_stays_busy, run.device, run.seen, DEVICE_LIMIT_S):
             log.error("backfill job %s has exited, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
         waited_s = 0.0 if run.stop_requested_s is None else time.monotonic() - run.stop_requested_s

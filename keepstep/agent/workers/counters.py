@@ -6,7 +6,7 @@ Impossible values are not forwarded, because the controller would reject the rep
 from __future__ import annotations
 
 from keepstep.core.events import FailureReported
-from keepstep.core.job.validation import MAX_STEPS, validate_report
+from keepstep.core.job.validation import MAX_STEPS, why_report_is_impossible
 from keepstep.wire.shared_memory import WorkerSegment
 
 
@@ -35,4 +35,4 @@ def validation_error(segment: WorkerSegment) -> str:
     report = FailureReported(
         worker=segment.worker, generation=0, reason="", step=segment.step, published=segment.published
     )
-    return validate_report(report, world_size=0, newest=None) or ""
+    return why_report_is_impossible(report, world_size=0, newest=None) or ""

@@ -105,7 +105,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "outcome": _outcome(incident),
         "because": evidence.get(RECOVERY_FAILED),
         "inexact": incident.get("inexact_reason"),
-        "unverified": _unverified(incident),
+        "unverified": _unverified_reason(incident) or "",
         "assumed": _assumed_constant(incident),
         "restarted": _restarted_in_place(incident),
         "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
@@ -337,7 +337,7 @@ def _outcome(incident: Mapping[str, Any]) -> str:
     }
     outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
     if "unverified" in incident:
-        return f"{outcome}, unverified" if _unverified(incident) else outcome
+        return f"{outcome}, unverified" if _unverified_reason(incident) else outcome
     return f"{outcome}, not bit for bit" if resumed_inexactly(incident) else outcome
 
 
@@ -346,10 +346,10 @@ def _recovery_failed(incident: Mapping[str, Any]) -> bool:
     return incident.get("resolution") == "unprotected" and RECOVERY_FAILED in (incident.get("evidence") or {})
 
 
-def _unverified(incident: Mapping[str, Any]) -> str:
+def _unverified_reason(incident: Mapping[str, Any]) -> str | None:
     """Return why a recovery is not known to be exact. That is of no interest if there was no recovery."""
     recovered = incident["state"] == "open" or incident.get("resolution") in RECOVERED
-    return str(incident.get("unverified", "")) if recovered else ""
+    return (str(incident.get("unverified", "")) or None) if recovered else None
 
 
 def _assumed_constant(incident: Mapping[str, Any]) -> str:

@@ -24,7 +24,7 @@ from keepstep.controller.agents.connection import (
 )
 from keepstep.core.actions import Announce, AnnounceTo
 from keepstep.core.events import MirrorChanged
-from keepstep.core.job.validation import validate_report
+from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.identity import process_instance
@@ -182,7 +182,7 @@ class Admission:
         reporter = getattr(event, "by", None) or getattr(event, "node", node)
         if reporter != node and not isinstance(event, MirrorChanged):  # which names the mirror's node
             raise WireError(f"{node} reported on behalf of {reporter}")
-        reason = validate_report(event, world_size=self._world_size, newest=self._newest)
+        reason = why_report_is_impossible(event, world_size=self._world_size, newest=self._newest)
         if reason is not None:
             sender = node if worker is None else f"worker {worker}"
             raise WireError(f"{type(event).__name__} from {sender}: {reason}")

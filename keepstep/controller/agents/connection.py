@@ -108,8 +108,8 @@ class AgentLink:
             self._queue.get_nowait()
             self._queue.task_done()
 
-    def ask(self, request: int, payload: bytes, callback: Callable[[str, Answer], None]) -> str:
-        """Send an encoded `Ask`. Return an error message, or "" on success.
+    def ask(self, request: int, payload: bytes, callback: Callable[[str, Answer], None]) -> str | None:
+        """Send an encoded `Ask`. Return an error message, or None on success.
 
         `callback(node, answer)` is called once, unless `forget` is called first.
         """
@@ -118,7 +118,7 @@ class AgentLink:
             return f"the agent of {self.node} {problem}"
         self._pending[request] = callback
         self.send(payload)
-        return ""
+        return None
 
     def forget(self, request: int) -> None:
         """Stop waiting for the answer to a request."""

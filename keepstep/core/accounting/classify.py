@@ -196,7 +196,7 @@ def classify(record: FailureRecord) -> Classification:
     denied = any(one.get("resolved") is False for one in record.corrections)
     kept = outcome in LOSSLESS_OUTCOMES and not lost and again <= MAX_RECOMPUTED and not denied
     resolved = kept and exact
-    exempt = _exemption(record, outcome, kept=kept, denied=denied)
+    exempt = _exemption_reason(record, outcome, kept=kept, denied=denied)
     by_script = recorded[:2] == (Cause.SOFTWARE, HIGH)
     disputed = any(one["cause"] != Cause.SOFTWARE for one in _cause_corrections(record))
     return Classification(
@@ -205,7 +205,7 @@ def classify(record: FailureRecord) -> Classification:
         because=because,
         outcome=outcome,
         counted=not exempt,
-        exempt=exempt,
+        exempt=exempt or "",
         supported=outcome is not FailureOutcome.OBSERVED and (not by_script or (disputed and not resolved)),
         resolved=resolved,
         unverified=unverified,
@@ -217,8 +217,10 @@ def classify(record: FailureRecord) -> Classification:
     )
 
 
-def _exemption(record: FailureRecord, outcome: FailureOutcome, *, kept: bool, denied: bool) -> str:
-    """Return why it does not count as a failure, or "". A corrected cause has no influence on this.
+def _exemption_reason(
+    record: FailureRecord, outcome: FailureOutcome, *, kept: bool, denied: bool
+) -> str | None:
+    """Return why it does not count as a failure, or None. A corrected cause has no influence on this.
 
     `kept` means that it cost no progress, and `denied` that a correction marks it as unresolved.
     """
@@ -232,7 +234,7 @@ def _exemption(record: FailureRecord, outcome: FailureOutcome, *, kept: bool, de
     is_harmless = not (record.victims or record.incident.get("steps_lost") or denied)
     if record.incident.get("cause") == RESIZE and outcome is FailureOutcome.GROWN and is_harmless:
         return "the job grew without losing a step"
-    return _why_nothing_failed(record) if kept else ""
+    return _why_nothing_failed(record) if kept else None
 
 
 def _failure_at_stop(record: FailureRecord) -> str | None:
@@ -250,18 +252,18 @@ _NO_FAULT = {
 }
 
 
-def _why_nothing_failed(record: FailureRecord) -> str:
-    """Return why an incident that cost no progress is not a resolved failure, or "" if it is one."""
+def _why_nothing_failed(record: FailureRecord) -> str | None:
+    """Return why an incident that cost no progress is not a resolved failure, or None if it is one."""
     if record.repeats is not None:
         return f"the same warning as incident {record.repeats}"
     if _warned_of_fault(record) or _kernel_fault(record):
-        return ""
+        return None
     if record.incident.get("cause") == EXCEPTION and all(
         victim.get("cause") == EXCEPTION for victim in record.victims
     ):
         return "an exception did not recur, and nothing shows a fault"
     if not record.in_maintenance and (record.incident.get("cause") != "migration" or record.victims):
-        return ""
+        return None
     if record.health:
         return _NO_FAULT[meaning_of(record.health)]
     return "its node was being drained" if record.victims else "a requested migration or drain"

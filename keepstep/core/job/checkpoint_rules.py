@@ -123,7 +123,7 @@ def checkpoint_status(state: JobState) -> dict[str, Any] | None:
         "interval_s": interval_s(spec, checkpoints) or None,
         "interval_steps": spec.every_steps or None,
         "saving": max((save.step for save in checkpoints.saves.values() if not save.error), default=None),
-        "obstacle": checkpoints.obstacle,
+        "obstacle": checkpoints.obstacle or "",
     }
 
 

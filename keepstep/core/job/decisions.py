@@ -32,8 +32,8 @@ from keepstep.core.job.protection.self_checks import (
     count_lost_steps,
     end_unprotected,
     explain_loss,
-    failed_check,
-    unprotected,
+    why_check_fails,
+    why_unrecoverable,
 )
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
 from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_if_due
@@ -185,7 +185,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         reason = state.incident.reason if state.incident else "a worker was lost"
         _restart_setup(state, reason, now_s)
         return
-    if why := unprotected(state, gone) or state.recovery.unrestorable:
+    if why := why_unrecoverable(state, gone) or state.recovery.unrestorable:
         _give_up(state, why, now_s)
         return
     if (
@@ -295,7 +295,7 @@ def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
 def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
     """Restart a job that has no protected step to continue from."""
     count_lost_steps(state)
-    if failed_check(state, LOOP):
+    if why_check_fails(state, LOOP):
         _restart(state, "rollback", f"{reason}, while training unprotected", now_s)
     else:
         reason = f"{reason}, before step {state.setup_steps} was published"
@@ -410,7 +410,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
         train_unprotected(state, failure_report.reason, now_s)
     elif not state.progress.setup_over:
         _restart_setup(state, reason, now_s)
-    elif why := failed_check(state, SCRIPT):
+    elif why := why_check_fails(state, SCRIPT):
         _give_up(state, why, now_s)
     elif may_reconnect(state):
         store = store_node(state, frozenset(newest.members).__contains__)

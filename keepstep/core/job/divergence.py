@@ -20,7 +20,7 @@ from keepstep.core.events import (
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.job.protection.replica_rules import ABOUT
-from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.replicas.comparison import ReplicaKind, compare, decode_all, list_names
 from keepstep.core.state.job_state import JobState
@@ -141,7 +141,7 @@ def _diverged(
         state.incident.mark_inexact(f"a rank trained with corrupted {what} before it was rebuilt")
 
 
-def _why_not_rebuild(state: JobState, step: int, victims: Sequence[int]) -> str:
+def _why_not_rebuild(state: JobState, step: int, victims: Sequence[int]) -> str | None:
     if not victims:
         return "there is no majority to rebuild from"
     if state.phase.is_past_training:
@@ -149,7 +149,7 @@ def _why_not_rebuild(state: JobState, step: int, victims: Sequence[int]) -> str:
     rebuilt = state.protection.comparisons.rebuilt
     if any(rank in rebuilt and step - rebuilt[rank] < RELAPSE_STEPS for rank in _ranks(state, victims)):
         return "the difference returned after a rebuild"
-    return unprotected(state, victims) or ""
+    return why_unrecoverable(state, victims)
 
 
 def _ranks(state: JobState, workers: Iterable[int]) -> list[int]:

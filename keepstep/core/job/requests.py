@@ -9,14 +9,14 @@ from keepstep.core.events import (
     MigrationRequested,
     UndrainRequested,
 )
-from keepstep.core.job.scheduling.backfill import backfill_added, backfill_rejection, backfill_removed
+from keepstep.core.job.scheduling.backfill import backfill_added, backfill_removed, why_reject_backfill
 from keepstep.core.job.scheduling.migration import (
-    drain_rejection,
     drain_requested,
-    migration_rejection,
     migration_requested,
-    undrain_rejection,
     undrain_requested,
+    why_reject_drain,
+    why_reject_migration,
+    why_reject_undrain,
 )
 from keepstep.core.state.job_state import JobState
 
@@ -27,13 +27,13 @@ def rejection_reason(state: JobState, request: Request) -> str | None:
     """Return why a request would be rejected, or None if it would be accepted."""
     match request:
         case MigrationRequested():
-            return migration_rejection(state, request.rank, request.to)
+            return why_reject_migration(state, request.rank, request.to)
         case DrainRequested():
-            return drain_rejection(state, request.node)
+            return why_reject_drain(state, request.node)
         case UndrainRequested():
-            return undrain_rejection(state, request.node)
+            return why_reject_undrain(state, request.node)
         case BackfillAdded() | BackfillRemoved():
-            return backfill_rejection(state, request)
+            return why_reject_backfill(state, request)
 
 
 def handle_request(state: JobState, request: Request, now_s: float) -> None:

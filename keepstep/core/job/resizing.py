@@ -10,7 +10,7 @@ from keepstep.core.actions import ContinueTraining
 from keepstep.core.events import CheckpointStarted
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.last_save import save_to_shrink
-from keepstep.core.job.checkpointing.saving import obstacle, request_save
+from keepstep.core.job.checkpointing.saving import request_save, why_cannot_save
 from keepstep.core.job.sizes import (
     describe_size,
     has_waited_for_nodes,
@@ -111,7 +111,7 @@ def _grow_if_due(state: JobState, now_s: float) -> None:
     resize.growths_s.append(now_s)
     if config.checkpoints is None:
         _grow(state, now_s, now_s)
-    elif why := obstacle(state):
+    elif why := why_cannot_save(state):
         state.log(f"the job does not grow, because it cannot be saved: {why}", "warning")
     else:
         assert state.newest is not None

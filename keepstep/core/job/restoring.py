@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from keepstep.core.events import RestoreFailed
 from keepstep.core.job.protection.copies import has_other_copy
 from keepstep.core.job.protection.restart_budget import may_start_workers, renew_budget
-from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.state.incident import RESTORE_FAILURES, Incident
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
@@ -23,7 +23,7 @@ MAX_REASON_CHARS = 2000
 
 def can_restore(state: JobState, workers: Collection[int]) -> bool:
     """Return whether killing these members would cost no committed step."""
-    if unprotected(state, list(workers)) or state.verification.why_unrestorable():
+    if why_unrecoverable(state, list(workers)) or state.verification.why_unrestorable():
         return False
     return all(has_other_copy(state, number, workers) for number in workers)
 

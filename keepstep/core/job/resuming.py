@@ -107,7 +107,7 @@ def choose(state: JobState, now_s: float) -> None:
             state.log(f"{directory} has no checkpoint yet: starting at step 0")
     elif state.config.min_nodes and state.config.transparent and _needs_its_own_size(state, chosen):
         _abandon(state, chosen)
-    elif why := _mismatch(state, chosen):
+    elif why := _why_incompatible(state, chosen):
         reason = f"cannot resume from {directory}/{chosen.name}: {why}. {ANOTHER_DIRECTORY}"
         state.end(EXIT_USAGE, reason, now_s, by="usage")
     elif (choice := choice_for(state, chosen)) is not None and choice.own_path is not None:
@@ -139,7 +139,7 @@ def _abandon(state: JobState, newest: StoredCheckpoint) -> None:
     )
 
 
-def _mismatch(state: JobState, checkpoint: StoredCheckpoint) -> str:
+def _why_incompatible(state: JobState, checkpoint: StoredCheckpoint) -> str | None:
     config = state.config
     if _needs_its_own_size(state, checkpoint):
         path = f"{settings(state).directory}/{checkpoint.name}"
@@ -153,7 +153,7 @@ def _mismatch(state: JobState, checkpoint: StoredCheckpoint) -> str:
         return (
             f"it was saved in transparent mode, but {why}. Its tensors load with torch.distributed.checkpoint"
         )
-    return ""
+    return None
 
 
 def check_mode(state: JobState, event: ModeChosen, now_s: float) -> None:

@@ -46,7 +46,7 @@ def _limits(kind: type) -> tuple[list[tuple[str, float]], list[tuple[str, float]
     return numbers, per_worker
 
 
-def validate_report(report: Any, *, world_size: int, newest: int | None) -> str | None:
+def why_report_is_impossible(report: Any, *, world_size: int, newest: int | None) -> str | None:
     """Return why a report is impossible, or None. `newest` is the newest announced generation, if known."""
     generation = getattr(report, "generation", None)
     if isinstance(

@@ -240,7 +240,7 @@ class PolicyEngine:
                 "not a machine"
             )
         else:
-            refused = self._rejection(rule, signal, ranks, where.job_ranks, now_s)
+            refused = self._rejection_reason(rule, signal, ranks, where.job_ranks, now_s) or ""
         return Decision(
             rule=rule,
             action=action,
@@ -264,12 +264,12 @@ class PolicyEngine:
         if not decision.refused:
             self.charge(rule, decision.ranks, place, now_s)
 
-    def _rejection(
+    def _rejection_reason(
         self, rule: Rule, signal: SignalSeen, ranks: tuple[int, ...], job_ranks: int, now_s: float
-    ) -> str:
-        """Return which cooldown or budget forbids the action, or ""."""
+    ) -> str | None:
+        """Return which cooldown or budget forbids the action, or None."""
         if not ranks:
-            return ""
+            return None
         # These ranks lose their place whatever the policy decides. The quarantine keeps that from repeating.
         forced = rule.quarantine != "none" and (
             rule.action is PolicyAction.REBUILD or signal.source in SCHEDULERS
@@ -289,7 +289,7 @@ class PolicyEngine:
             return f"rank {frequent[0]} has reached its limit of {limit} migrations per hour"
         if budget is not None and len(self.spent) + len(ranks) > budget:
             return f"{len(self.spent)} of {budget} spares per hour are used, and {len(ranks)} more are needed"
-        return ""
+        return None
 
     def _unimproved_rank(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> int | None:
         """Return a rank that shows the same signal after being migrated, if any."""

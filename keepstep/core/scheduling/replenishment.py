@@ -94,15 +94,19 @@ class Replenisher:
     def _is_joining(self, name: str, members: Mapping[str, JoinedNode], now_s: float) -> bool:
         return name not in members and now_s - self._expected_s.setdefault(name, now_s) < JOIN_TIMEOUT_S
 
-    def _why_useless(self, request: NodeRequest, members: Mapping[str, JoinedNode], now_s: float) -> str:
+    def _why_useless(
+        self, request: NodeRequest, members: Mapping[str, JoinedNode], now_s: float
+    ) -> str | None:
         if not request.node or self._is_joining(request.node, members, now_s):
-            return ""
+            return None
         member = members.get(request.node)
         if member is None:
             return f"{request.node} did not join within {JOIN_TIMEOUT_S:g} s"
         if member.lost:
             return f"{request.node} is lost"
-        return "" if member.usable_slots or member.has_ranks else f"{request.node} is drained or quarantined"
+        return (
+            None if member.usable_slots or member.has_ranks else f"{request.node} is drained or quarantined"
+        )
 
     def _request(self, missing: int, open_requests: int, now_s: float) -> list[RequestNode]:
         if self._short_since_s is None:

@@ -18,8 +18,8 @@ class JobEnd:
     by: str = ""
 
 
-def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str:
-    """Return why another allocation may finish the job, or "" if it would not.
+def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str | None:
+    """Return why another allocation may finish the job, or None if it would not.
 
     Args:
         end: None if the controller was lost before it recorded one.
@@ -28,8 +28,8 @@ def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str:
     if end is None:
         return "the controller is lost"
     if end.by == "stop":
-        return stopped_for
-    return "it ran out of nodes" if end.exit_code == EXIT_TEMPFAIL and not end.by else ""
+        return stopped_for or None
+    return "it ran out of nodes" if end.exit_code == EXIT_TEMPFAIL and not end.by else None
 
 
 def is_stalled(earlier_steps: Sequence[int], step: int) -> bool:

@@ -228,7 +228,7 @@ class CheckpointState:
     next_s: float | None = None
     urgent: bool = False
     failures_in_a_row: int = 0
-    obstacle: str = ""
+    obstacle: str | None = None
     last: LastSave | None = None
     signal: str = "SIGTERM"
     signalled: dict[int, DeferredSignal] = field(default_factory=dict)

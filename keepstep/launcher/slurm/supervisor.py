@@ -276,8 +276,8 @@ class _Supervisor:
             return False
         if self._is_preempted():
             return requeue(self._attempt, "the job is preempted", self._log_line, counted=False)
-        reason = "" if self._rejected else reason_to_requeue(end, self._stopped_for)
-        return bool(reason) and requeue(self._attempt, reason, self._log_line)
+        reason = None if self._rejected else reason_to_requeue(end, self._stopped_for)
+        return reason is not None and requeue(self._attempt, reason, self._log_line)
 
     def _is_preempted(self) -> bool:
         """During a preemption's grace time, Slurm signals the nodes but not the batch script."""

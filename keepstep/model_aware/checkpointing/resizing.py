@@ -51,7 +51,7 @@ NO_LOADER = (
 )
 
 
-def resize_problem(protected: Protected, cursor: DataCursor | None) -> str | None:
+def why_not_resizable(protected: Protected, cursor: DataCursor | None) -> str | None:
     """Return why this script cannot change its world size, as far as one rank can tell without a checkpoint."""
     for name, value in (protected.others | protected.per_rank).items():
         if isinstance(value, DataLoader | IterableDataset | Sampler):
@@ -60,7 +60,7 @@ def resize_problem(protected: Protected, cursor: DataCursor | None) -> str | Non
         is_trained = any(isinstance(tensor, Tensor) and tensor.requires_grad for tensor in tensors)
         if name in protected.per_rank and (is_trained or isinstance(value, Optimizer)):
             return f"the per-rank object {name} holds trained state, which belongs to one world size"
-    return None if cursor is None else cursor.resize_problem()
+    return None if cursor is None else cursor.why_not_resizable()
 
 
 class _SavedRank:
@@ -115,7 +115,7 @@ class ResizedPart:
 
     def __init__(self, reader: PartReader, session: ModelAwareSession, cursor: DataCursor | None) -> None:
         assert session.rank is not None
-        if problem := resize_problem(session.protected, cursor):
+        if problem := why_not_resizable(session.protected, cursor):
             raise UsageError(problem)
         self._reader, self._session, self._rank = reader, session, session.rank
         self.step, self._saved_ranks = reader.step, reader.manifest.world_size

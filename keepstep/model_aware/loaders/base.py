@@ -46,7 +46,7 @@ class DataCursor(ABC):
             verify: False if `state` is another rank's, so that only its counts apply.
         """
 
-    def resize_problem(self) -> str | None:
+    def why_not_resizable(self) -> str | None:
         """Return why another number of ranks cannot continue from a position, or None if it can."""
         name = type(self.loader).__name__
         if (dataset := getattr(self.loader, "dataset", None)) is not None:
@@ -56,7 +56,7 @@ class DataCursor(ABC):
     def resized(
         self, state: dict[str, Any], saved_ranks: int, ranks: int, log: Callable[[str], None]
     ) -> dict[str, Any]:
-        """Translate a checkpoint's position to this job's world size and batch size. Check `resize_problem` first.
+        """Translate a checkpoint's position to this job's world size and batch size. Check `why_not_resizable` first.
 
         Raises:
             UsageError: If the samples that the saved ranks have consumed are unknown.

@@ -298,7 +298,7 @@ class Cursor(DataCursor):
 
     # ---- another world size or batch size -------------------------------------------------------
 
-    def resize_problem(self) -> str | None:
+    def why_not_resizable(self) -> str | None:
         if split_of(self._source.sampler) is not None:
             return None
         name = type(sharding_sampler(self._source.sampler)).__name__

@@ -39,7 +39,7 @@ class DataSource:
     """An iterable together with the state that determines what it yields.
 
     Attributes:
-        replay_reason: Why a position within an epoch cannot be saved, or an empty string.
+        replay_reason: Why a position within an epoch cannot be saved, or None.
         stateful: The objects whose `load_state_dict` may be called.
         generators: The random generators that the pipeline holds.
     """
@@ -76,7 +76,7 @@ class DataSource:
         self._leftovers: dict[Attribute, Any] = {}
         self._iterator: Any = None
 
-    def _find_replay_reason(self) -> str:
+    def _find_replay_reason(self) -> str | None:
         loader = self._loader
         if any(is_instance(one, "datasets", "BufferShuffledExamplesIterable") for one in self.components):
             return "the state_dict of a Hugging Face dataset omits its shuffle buffer"
@@ -86,7 +86,7 @@ class DataSource:
             )
         if self._holder is not loader and loader.num_workers > 0:
             return "the dataset's state is in the loader's worker processes (StatefulDataLoader can save it)"
-        return ""
+        return None
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning if recovery has to read the epoch again."""

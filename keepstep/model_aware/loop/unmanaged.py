@@ -66,7 +66,7 @@ class UnmanagedUpdates:
         self.count = 0
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
-    def obstacle(self) -> str | None:
+    def unsupported_reason(self) -> str | None:
         """Return why a loop that starts now cannot be protected, or None."""
         if self._session.warming_up:
             return None

@@ -108,9 +108,9 @@ class ModelAwareMirror:
         return self.active and self._mirror.has_full_snapshots
 
     @property
-    def inexact_reason(self) -> str:
-        """Why the last update differed from the one that was logged, or ""."""
-        return self._mirror.inexact_reason if self.active else ""
+    def inexact_reason(self) -> str | None:
+        """Why the last update differed from the one that was logged, or None."""
+        return (self._mirror.inexact_reason or None) if self.active else None
 
     # ---- steps ----------------------------------------------------------------------------------
 

@@ -91,17 +91,17 @@ class ModelAwareMigrationSource:
         self._withdraw(self._keys.state)
         if (planned and not self._forced) or self._server.awaited(self._keys.state):
             session, skip = self._session, self._reason_to_skip()
-            extra = {"skip": skip, "workload": dataclasses.asdict(session.segment.workload)}
+            extra = {"skip": skip or "", "workload": dataclasses.asdict(session.segment.workload)}
             manifest, buffers = build_manifest(
                 session, cursor, final_barriers, tensors={} if skip else None, extra=extra
             )
             self._offer(self._keys.state, manifest, buffers)
 
-    def _reason_to_skip(self) -> str:
+    def _reason_to_skip(self) -> str | None:
         session = self._session
         on_device = [one for one in session.protected.parameters().values() if one.is_cuda]
         if not on_device:
-            return ""
+            return None
         return reason_to_skip(
             state_bytes=sum(one.nbytes for one in session.protected.tensors().values() if one.is_cuda),
             gradient_bytes=sum(local_part(one).nbytes for one in on_device if one.requires_grad),

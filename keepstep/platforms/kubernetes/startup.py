@@ -54,17 +54,17 @@ def judge_startup(
         (setups, int(has_setup), "the setup pod"),
         (agents, nodes, "{} of " + f"{nodes} node pods"),
     )
-    spare_obstacle = next(filter(None, map(_obstacle, agents)), "")
+    spare_obstacle = next(filter(None, map(_why_not_starting, agents)), "")
     if all(
         sum(_phase(pod) in ("Running", "Succeeded") for pod in group) >= needed for group, needed, _ in needs
     ):
         return Startup(started=True, spare_obstacle=spare_obstacle)
     for pod in pods:
         if _container_problem(pod).get("reason") in _PERMANENT:
-            return Startup(obstacle=f"pod {pod['metadata']['name']} {_obstacle(pod)}", permanent=True)
+            return Startup(obstacle=f"pod {pod['metadata']['name']} {_why_not_starting(pod)}", permanent=True)
     for group, needed, subject in needs:
-        reasons = [_obstacle(pod) for pod in group]
-        if (missing := needed - reasons.count("")) > 0:
+        reasons = [_why_not_starting(pod) for pod in group]
+        if (missing := needed - reasons.count(None)) > 0:
             absent = f"could not be created: {refusal}" if refusal else "did not appear"
             reason = next(filter(None, reasons), absent)
             return Startup(
@@ -74,19 +74,19 @@ def judge_startup(
     return Startup(spare_obstacle=spare_obstacle)
 
 
-def _obstacle(pod: Manifest) -> str:
-    """Return why the pod is neither running nor being started on a machine, or ""."""
+def _why_not_starting(pod: Manifest) -> str | None:
+    """Return why the pod is neither running nor being started on a machine, or None."""
     status = pod.get("status", {})
     if not pod["spec"].get("nodeName"):
         if status.get("nominatedNodeName"):
-            return ""  # the pods that it preempts are terminating
+            return None  # the pods that it preempts are terminating
         conditions = (one for one in status.get("conditions", ()) if one["type"] == "PodScheduled")
         message = next((one.get("message") for one in conditions), "") or "no scheduler has looked at it"
         return f"cannot be scheduled: {message.partition(' preemption: ')[0].rstrip('. ')}"
     if problem := _container_problem(pod):
         details = (problem.get("reason"), (problem.get("message") or "").strip().rpartition("\n")[2])
         return "cannot start: " + ": ".join(filter(None, details))
-    return f"has failed: {status.get('message') or 'no reason given'}" if _phase(pod) == "Failed" else ""
+    return f"has failed: {status.get('message') or 'no reason given'}" if _phase(pod) == "Failed" else None
 
 
 def _container_problem(pod: Manifest) -> dict[str, Any]:

@@ -128,8 +128,8 @@ def _wait(
                 note(f"cannot tell whether the job has started: {error}")
                 return Startup()
         else:
-            refusal = _refusal(kubectl, jobs) if len(pods) <= job.nodes + has_setup else ""
-            startup = judge_startup(pods, job.nodes, refusal, has_setup=has_setup)
+            refusal = _rejection_reason(kubectl, jobs) if len(pods) <= job.nodes + has_setup else None
+            startup = judge_startup(pods, job.nodes, refusal or "", has_setup=has_setup)
             if startup.permanent:
                 raise SchedulerError(startup.obstacle)
             if startup.obstacle and late and queue:
@@ -143,8 +143,8 @@ def _wait(
         time.sleep(POLL_S)
 
 
-def _refusal(kubectl: Kubectl, jobs: dict[str, Manifest]) -> str:
-    """Return why the server refused to create a pod, for example because of a quota, or ""."""
+def _rejection_reason(kubectl: Kubectl, jobs: dict[str, Manifest]) -> str | None:
+    """Return why the server refused to create a pod, for example because of a quota, or None."""
     with contextlib.suppress(SchedulerError):
         if events := kubectl.items("events", "--field-selector=reason=FailedCreate,involvedObject.kind=Job"):
             uids = {one["metadata"]["uid"] for one in jobs.values()}
@@ -152,8 +152,8 @@ def _refusal(kubectl: Kubectl, jobs: dict[str, Manifest]) -> str:
             # Kueue may start the controller's Job just before its account is created.
             early = tuple(f'serviceaccount "{name}" not found' for name in jobs)
             messages = [message for message in messages if not message.endswith(early)]
-            return str(messages[-1]).removeprefix("Error creating: ") if messages else ""
-    return ""
+            return str(messages[-1]).removeprefix("Error creating: ") if messages else None
+    return None
 
 
 def _remove(job: Submission, objects: Sequence[Manifest], kubectl: Kubectl, own: dict[str, str]) -> str:

@@ -63,10 +63,10 @@ class Injection:
     def injected(self) -> bool:
         return self.incident is not None
 
-    def why_not(self, steps: int) -> str:
-        """Explain why the fault was not injected. Empty if it was."""
+    def why_not_injected(self, steps: int) -> str | None:
+        """Explain why the fault was not injected. None if it was."""
         if self.injected:
-            return ""
+            return None
         if beyond_the_end(self.fault, steps):
             return (
                 f"{self.fault} was not injected: the script has {steps} steps, the last is step {steps - 1}"

@@ -310,7 +310,7 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
             f"first difference: {difference}, counting each call of optimizer.step() as a step",
             "Unless the script depends on its launcher's variables, report this to Keepstep's maintainers.",
         ]
-    missed = [injection.why_not(proof.steps) for injection in proof.injections if not injection.injected]
+    missed = [why for injection in proof.injections if (why := injection.why_not_injected(proof.steps))]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"

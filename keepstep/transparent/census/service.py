@@ -201,7 +201,7 @@ class Census:
                 self._lacking[variable] = range(self._complete_step + 1, first_holder)
             if variable in heap.abandoned:
                 continue
-            if variable not in heap.adopted and (reason := heap.can_adopt(*variable)):
+            if variable not in heap.adopted and (reason := heap.why_not_adoptable(*variable)):
                 if is_equal:
                     inventory.watch_new(change)
                 else:
@@ -218,7 +218,8 @@ class Census:
     def _confirm(self, inventory: LibraryInventory) -> None:
         """A snapshot only names some objects, such as an `lru_cache`, so adopting one does not cover its contents."""
         changes, self._unconfirmed = self._unconfirmed, []
-        # `can_adopt` does not enter a new object that has the address of a captured one, so a capture may still refuse.
+        # `why_not_adoptable` does not enter a new object that has the address of a captured one,
+        # so a capture may still refuse.
         while self._optional:
             variable, replacements = self._optional.popitem()
             if self._heap.abandoned.pop(variable, None) is not None:

@@ -209,10 +209,10 @@ def explain(changes: list[IdentityChange]) -> str:
     return text
 
 
-def hardware_change(saved: ScriptIdentity) -> str:
-    """Return why the coming steps may round differently from those of the saved job, or an empty string."""
+def why_rounding_may_differ(saved: ScriptIdentity) -> str | None:
+    """Return why the coming steps may round differently from those of the saved job, or None."""
     now = _hardware()
-    return "" if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
+    return None if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
 
 
 def _read(path: str) -> bytes | None:

@@ -80,8 +80,8 @@ def completes(served_tensors: ServedTensors, record: CommitRecord) -> bool:
     return all(theirs.get(name) == value for name, value in own.items() if name != "waiting")
 
 
-def missing_from(served_tensors: ServedTensors, record: CommitRecord) -> str:
-    """Return why a restore of `record` would find `served_tensors` incomplete, or an empty string."""
+def why_incomplete(served_tensors: ServedTensors, record: CommitRecord) -> str | None:
+    """Return why a restore of `record` would find `served_tensors` incomplete, or None."""
     values, pieces = served_tensors.values, served_tensors.pieces
     if lost := [name for name in values["regions"] if name not in pieces] + values["overwritten"]:
         return f"the script has overwritten {list_names(lost)} since the last update"
@@ -92,4 +92,4 @@ def missing_from(served_tensors: ServedTensors, record: CommitRecord) -> str:
         needed = row.content is None and row.slot >= 0 and not row.flags & StorageFlag.INITIAL
         if needed and HELD + row.fingerprint not in pieces:
             return f"a tensor of {row.size_bytes} bytes is too large for a snapshot, and no survivor has it"
-    return ""
+    return None

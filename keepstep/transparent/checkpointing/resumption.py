@@ -189,7 +189,7 @@ class Resumption:
         doubts = [
             *self._inexact_reasons,
             loaders.after_restore(),
-            identity.hardware_change(self._stored.header.identity),
+            identity.why_rounding_may_differ(self._stored.header.identity),
         ]
         if reasons := "; ".join(filter(None, doubts)):
             self._session.log(f"warning: the resumed job may not be bit-identical: {reasons}")

@@ -120,7 +120,7 @@ class SnapshotCheckpointer:
         tensors = self._script.tensors
         if record is None or served_tensors is None:
             raise CheckpointError(NOT_CAPTURED)
-        if problem := parts.missing_from(served_tensors, record):
+        if problem := parts.why_incomplete(served_tensors, record):
             raise CheckpointError(problem)
         named, notes = self._models.names(tensors.mirrored_optimizers())
         history = self._history()
@@ -201,7 +201,7 @@ class SnapshotCheckpointer:
         assert record is not None  # `position` has found it
         with tensors.served_tensors() as served_tensors:
             if served_tensors is not None and parts.completes(served_tensors, record):
-                problem = parts.missing_from(served_tensors, record)
+                problem = parts.why_incomplete(served_tensors, record)
                 if not problem:
                     part = self._stage(rank, record, served_tensors, copy=False, is_emergency=True).part(
                         directory

@@ -89,8 +89,8 @@ class Checkpoints:
                 self._omitted = self._omitted or changed[0].path
         return pack((generators, pages, self._omitted))
 
-    def load(self, checkpoint: bytes, loop: Mapping[str, Any]) -> str:
-        """Take on a checkpoint, and return why the result may differ from the saved worker, or ""."""
+    def load(self, checkpoint: bytes, loop: Mapping[str, Any]) -> str | None:
+        """Take on a checkpoint, and return why the result may differ from the saved worker, or None."""
         generators, pages, self._omitted = unpack(checkpoint)
         if pages:
             heap = Heap(InlineStorages(self._objects), isolated=True)
@@ -106,7 +106,7 @@ class Checkpoints:
                 cells.write(self._cells[path].target, self._cells[path].name, contents)
         for path, contents in generators.items():
             cells.write(self._cells[path].target, "", contents)
-        return self.omission
+        return self.omission or None
 
     def _capture(
         self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]

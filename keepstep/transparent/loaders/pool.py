@@ -220,8 +220,8 @@ class WorkerPool:
         if not self.finished:
             self._wake()
 
-    def catch_up(self) -> str:
-        """Wait until the restarted workers have caught up, and return why they may differ, or ""."""
+    def catch_up(self) -> str | None:
+        """Wait until the restarted workers have caught up, and return why they may differ, or None."""
         work_s = max((one.progress.work_s for one in self._workers if one.progress), default=0.0)
         deadline_s = time.monotonic() + CATCH_UP_S + CATCH_UP_FACTOR * work_s
         while self._catching_up and self.processes is not None:
@@ -235,7 +235,7 @@ class WorkerPool:
         if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:
             self._doubt = self._doubt or "its workers write to shared memory, and have done so again"
         doubt = self._doubt or self.omission()
-        return doubt and f"{self._name()} may not continue exactly: {doubt}"
+        return f"{self._name()} may not continue exactly: {doubt}" if doubt else None
 
     def _wake(self) -> Processes:
         if self.processes is not None:

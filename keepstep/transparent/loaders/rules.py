@@ -25,7 +25,7 @@ class DataSource(Protocol):
 
     def resume(self) -> None: ...
 
-    def catch_up(self) -> str: ...
+    def catch_up(self) -> str | None: ...
 
 
 _restored: list[DataSource] = []
@@ -87,8 +87,8 @@ def before_restore() -> None:
         pool.suspend()
 
 
-def after_restore() -> str:
-    """Restart the restored workers and streams, and return why their batches may differ from the lost rank's, or "".
+def after_restore() -> str | None:
+    """Restart the restored workers and streams, and return why their batches may differ from the lost rank's.
 
     Call after the final restore, once the tensors have arrived and before the script continues. Waits until the
     workers have repeated their last batches, because the script may then change memory that it shares with them.
@@ -105,4 +105,4 @@ def after_restore() -> str:
         doubt = f"a DataLoader or streaming dataset could not be restarted ({error!r})"
     if doubt:
         print(f"keepstep: warning: {doubt}", file=sys.stderr, flush=True)
-    return doubt
+    return doubt or None

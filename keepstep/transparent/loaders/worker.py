@@ -160,7 +160,7 @@ class _Channel:
             try:
                 if self._checkpoints is None:
                     raise WorkerStateError(self._obstacle)
-                self._doubt = self._checkpoints.load(progress.checkpoint, self._loop)
+                self._doubt = self._checkpoints.load(progress.checkpoint, self._loop) or ""
             except Exception as error:
                 self._doubt = f"its checkpoint could not be loaded ({error!r})"
         for message, checksum in progress.entries():

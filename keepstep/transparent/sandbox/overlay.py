@@ -23,8 +23,8 @@ _MAX_SPLIT_ENTRIES = 1000
 _BIND = kernel.MS_BIND | kernel.MS_REC
 
 
-def obstacle(places: Places) -> str:
-    """Return why this process cannot use overlays, or "".
+def unsupported_reason(places: Places) -> str | None:
+    """Return why this process cannot use overlays, or None.
 
     A child makes the attempt, because a user namespace cannot be left if a later step is denied.
     """
@@ -48,7 +48,7 @@ def obstacle(places: Places) -> str:
     if answer != b"\0":
         return answer.decode(errors="replace") or "the attempt to mount was killed"
     # Other threads would stay outside. Checked last, because BLAS libraries stop theirs at a fork.
-    return "the process already has threads" if len(os.listdir("/proc/self/task")) > 1 else ""
+    return "the process already has threads" if len(os.listdir("/proc/self/task")) > 1 else None
 
 
 class Overlay:

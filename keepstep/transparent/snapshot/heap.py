@@ -190,14 +190,14 @@ class Heap:
             self._image = decode(self._pages)
         return self._image
 
-    def why_unverified(self) -> str:
-        """Return why a restore of the last capture would not be known to be exact, or "". Call once per capture."""
+    def why_unverified(self) -> str | None:
+        """Return why a restore of the last capture would not be known to be exact, or None. Call once per capture."""
         walker, arrays = self._walker, self._storages.assumed_arrays()
         if (unchecked := (self._unchecked_containers, arrays)) != self._unchecked:
             self._unchecked, self._unchecked_since, self._unchecked_reason = unchecked, walker.number, ""
         elif any(unchecked) and walker.number == self._unchecked_since + _STEADY_CAPTURES:
             self._unchecked_reason = assumptions_of(self.image(), arrays.__contains__, "").unverified
-        return "; ".join(filter(None, (*self._omissions, self._unchecked_reason)))
+        return "; ".join(filter(None, (*self._omissions, self._unchecked_reason))) or None
 
     def growing_history(self) -> tuple[str, int] | None:
         """After a capture: return where tensors have piled up, and their number. It is reported whenever it doubles."""
@@ -355,8 +355,8 @@ class Heap:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
 
-    def can_adopt(self, module: str, name: str) -> str:
-        """Return why a library's global cannot be captured, or ""."""
+    def why_not_adoptable(self, module: str, name: str) -> str | None:
+        """Return why a library's global cannot be captured, or None."""
         trial = HeapWalker(self._storages, isolated=False)
         trial.capture.with_storages, trial.capture.script_globals = False, self._walker.capture.script_globals
         trial.known = self._walker.keys()
@@ -364,7 +364,7 @@ class Heap:
         with collector_paused():
             trial.walk(root)
         where = paths(id(root), trial.node, trial.problems)
-        return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), "")
+        return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), None)
 
     def covers(self, obj: object) -> bool:
         """Return whether the last capture holds the state of `obj`, and not just its name."""

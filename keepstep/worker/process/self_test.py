@@ -66,7 +66,7 @@ def _result(part: SelfTestPart) -> str | None:
     with _locked(in_job.with_suffix(".lock")):
         if in_job.exists():
             return in_job.read_text(encoding="utf-8") or None
-        failure = _run(part)
+        failure = _why_part_fails(part)
         in_job.write_text(failure or "", encoding="utf-8")
     if failure is None:
         with contextlib.suppress(OSError):
@@ -103,7 +103,7 @@ def _locked(path: Path) -> Iterator[None]:
         yield
 
 
-def _run(part: SelfTestPart) -> str | None:
+def _why_part_fails(part: SelfTestPart) -> str | None:
     """Return why `part` fails, or None if it passes."""
     notice = f"keepstep: PyTorch {torch.__version__} is untested: running a short self-test ({part.name})"
     print(notice, file=sys.stderr, flush=True)

@@ -260,7 +260,7 @@ class Missing:
 def missing() -> list[Missing]:
     """Return the listed internals that are missing or have a different signature. Takes well under 10 ms."""
     found = [
-        Missing(name, purpose, why) for name, purpose in INTERNALS.items() if (why := _lookup_error(name))
+        Missing(name, purpose, why) for name, purpose in INTERNALS.items() if (why := _why_lookup_fails(name))
     ]
     named = {piece.name for piece in found}
     for name, wanted in (
@@ -323,9 +323,9 @@ def _resolve(name: str) -> Any:
     return found
 
 
-def _lookup_error(name: str) -> str:
+def _why_lookup_fails(name: str) -> str | None:
     try:
         _resolve(name)
     except (AttributeError, ImportError):
         return "is missing"
-    return ""
+    return None

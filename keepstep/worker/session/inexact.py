@@ -22,8 +22,8 @@ class InexactReasons:
         """Return why the current recovery may be inexact; with `lasting`, only reasons that outlast it."""
         return [reason for reason, once in self._reasons.items() if not (once and lasting)]
 
-    def take(self) -> str:
-        """End the recovery in progress. Returns why it may be inexact, or an empty string."""
+    def take_reason(self) -> str | None:
+        """End the recovery in progress. Returns why it may be inexact, or None."""
         reasons = "; ".join(self._reasons)
         self._reasons = dict.fromkeys(self.reasons(lasting=True), False)
-        return reasons
+        return reasons or None

@@ -127,7 +127,7 @@ def connect_group(session: Session, group: Any) -> None:
         session.fabric.watch()
 
 
-def report_inexact(session: Session, reason: str) -> None:
+def report_inexact(session: Session, reason: str | None) -> None:
     """Withhold the bit-exact label from the open incident, if there is a reason."""
     generation = session.machine.generation
     if reason and generation is not None and not generation.fresh:
@@ -159,7 +159,7 @@ def report_resumed(session: Session, reports: ReportWriter) -> None:
         "generation": session.generation_number,
     }
     reports.write(session.rank, line)
-    report_inexact(session, session.inexact.take())
+    report_inexact(session, session.inexact.take_reason())
     session.link.send(
         Resumed(worker=session.worker, generation=session.generation_number, step=session.machine.step_count)
     )

@@ -34,9 +34,9 @@ FAILED_CHECK_WAIT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of a check. `problem` is empty if it passed. `free_bytes` is 0 if unknown."""
+    """The result of a check. `problem` is None if it passed. `free_bytes` is 0 if unknown."""
 
-    problem: str
+    problem: str | None
     free_bytes: int
     seconds: float
 
@@ -45,7 +45,7 @@ def check_device(device: torch.device) -> CheckResult:
     """Run the test computation and measure free memory. Never raises."""
     started_s = time.monotonic()
     try:
-        problem = _missing_gpu(device) or _multiply(device)
+        problem = _why_gpu_is_missing(device) or _why_multiplication_fails(device)
         free_bytes = 0 if problem else _free_bytes(device)
     except Exception as error:  # any error from a broken device is the result
         first = (str(error).splitlines() or [""])[0]
@@ -53,15 +53,15 @@ def check_device(device: torch.device) -> CheckResult:
     return CheckResult(problem, free_bytes, time.monotonic() - started_s)
 
 
-def _missing_gpu(device: torch.device) -> str:
+def _why_gpu_is_missing(device: torch.device) -> str | None:
     if device.type == "cuda" and 0 < (visible := torch.cuda.device_count()) <= (device.index or 0):
         return (
             f"{device} does not exist (visible GPUs: {visible}); each rank and each spare needs its own GPU"
         )
-    return ""
+    return None
 
 
-def _multiply(device: torch.device) -> str:
+def _why_multiplication_fails(device: torch.device) -> str | None:
     numbers = torch.arange(SIDE * SIDE)
     left = ((numbers * 7 + 3) % 11 - 5).reshape(SIDE, SIDE).to(device, torch.float32)
     right = ((numbers * 5 + 1) % 13 - 6).reshape(SIDE, SIDE).to(device, torch.float32)
@@ -74,7 +74,7 @@ def _multiply(device: torch.device) -> str:
                     f"{device} computed a wrong result: the test product should sum to {KNOWN_SUM}, got "
                     f"{found}"
                 )
-    return ""
+    return None
 
 
 def _free_bytes(device: torch.device) -> int:
@@ -159,7 +159,7 @@ class SpareCheck:
             SpareChecked(
                 worker=session.worker,
                 ok=not result.problem,
-                detail=result.problem,
+                detail=result.problem or "",
                 free_bytes=result.free_bytes,
                 seconds=result.seconds,
             )

@@ -112,18 +112,18 @@ def test_stopped_job_is_killed_without_waiting(node: Any) -> None:
 DRIVER = """
 import os, sys, time
 from pathlib import Path
-from keepstep.agent.workers.backfill import wait_until_gpu_free
+from keepstep.agent.workers.backfill import why_gpu_stays_busy
 state = Path(os.environ["FAKE_NVML"])
 state.write_text("gpus 2\\n0.process 70\\n1.process 71\\n")
-print(wait_until_gpu_free("1", {71, 72}, 0.1))
-print(wait_until_gpu_free("GPU-1", {71}, 0.0) != "", wait_until_gpu_free("0", {71, 72}, 9.0) == "")
+print(why_gpu_stays_busy("1", {71, 72}, 0.1))
+print(why_gpu_stays_busy("GPU-1", {71}, 0.0) is not None, why_gpu_stays_busy("0", {71, 72}, 9.0) is None)
 if os.fork() == 0:
     time.sleep(0.3)
     state.with_suffix(".draft").write_text("gpus 2\\n")
     os.rename(state.with_suffix(".draft"), state)
     os._exit(0)
 began_s = time.monotonic()
-print(wait_until_gpu_free("1", {71}, 30.0) == "", 0.2 < time.monotonic() - began_s < 20)
+print(why_gpu_stays_busy("1", {71}, 30.0) is None, 0.2 < time.monotonic() - began_s < 20)
 """
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
-from keepstep.core.job.validation import validate_report
+from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.wire import shared_memory
 
 pytestmark = pytest.mark.integration
@@ -103,7 +103,7 @@ def test_invalid_counter_is_blamed_only_on_its_worker(node: Any) -> None:
             assert "published cannot be 9007199254740993" in suspected.reason
             await n.until(lambda: any(getattr(e, "steps", {}).get(0) == 3 for e in n.events), "progress")
             reported = [event for event in n.events if isinstance(event, NodeProgressed)]
-            assert all(validate_report(event, world_size=2, newest=0) is None for event in reported)
+            assert all(why_report_is_impossible(event, world_size=2, newest=0) is None for event in reported)
 
     asyncio.run(scenario())
 

@@ -13,7 +13,7 @@ from keepstep.agent.draining import NodeDrainer
 from keepstep.config.settings import resolve
 from keepstep.core.actions import Announce
 from keepstep.core.events import Progressed, StateDescribed
-from keepstep.core.job.validation import validate_report
+from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
@@ -74,7 +74,7 @@ def test_replacement_is_told_the_largest_measurements() -> None:
 
 @pytest.mark.parametrize("workload", [Workload(startup_s=1e30), Workload(state_bytes=-1)])
 def test_impossible_measurements_are_rejected(workload: Workload) -> None:
-    assert "cannot be" in validate_report(described(0, workload), world_size=1, newest=0)
+    assert "cannot be" in why_report_is_impossible(described(0, workload), world_size=1, newest=0)
 
 
 def test_drain_grace_scales(session: Any) -> None:

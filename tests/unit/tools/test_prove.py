@@ -227,11 +227,11 @@ def test_fault_is_injected_when_its_worker_is_a_victim(tmp_path: Path) -> None:
     faults = read_faults(["rank=0,step=1", "rank=1,step=2"], ["rank=1,step=3"], 2)
     incidents = [{"number": 1, "victims": [{"worker": 4, "rank": 0, "step": 1}]}]
     injected, marked_only, never = find_injections(faults, tmp_path, incidents)
-    assert (injected.worker, injected.incident, injected.why_not(STEPS)) == (4, 1, "")
-    assert not marked_only.injected and "worker 5 had already finished" in marked_only.why_not(STEPS)
-    assert not never.injected and "rank 1 never reached at=random" in never.why_not(STEPS)
+    assert (injected.worker, injected.incident, injected.why_not_injected(STEPS)) == (4, 1, None)
+    assert not marked_only.injected and "worker 5 had already finished" in marked_only.why_not_injected(STEPS)
+    assert not never.injected and "rank 1 never reached at=random" in never.why_not_injected(STEPS)
     assert deaths(incidents) == [Death(rank=0, step=1)]
-    assert "the script has 2 steps, the last is step 1" in never.why_not(2)
+    assert "the script has 2 steps, the last is step 1" in never.why_not_injected(2)
 
 
 # ---- results ----------------------------------------------------------------------------------------

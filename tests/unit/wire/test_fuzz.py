@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from keepstep.core.actions import Announce
 from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
-from keepstep.core.job.validation import validate_report
+from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
@@ -230,4 +230,4 @@ def test_minimal_bodies_are_valid_messages() -> None:
     """
     for body in BODIES.values():
         message = decode(json.dumps(body).encode())
-        assert encode(message) and validate_report(message, world_size=2, newest=1) is None
+        assert encode(message) and why_report_is_impossible(message, world_size=2, newest=1) is None

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import UsageError
-from keepstep.wire.tls import TlsFiles, check_files, explain, wait_for_rejection
+from keepstep.wire.tls import TlsFiles, check_files, failure_reason, wait_for_rejection
 from tests.support.certificates import Authority
 
 
@@ -57,7 +57,7 @@ def echo(
                         answer = sock.recv(100)
                         return "ok" if answer == b"hello" else f"closed: {answer!r}"
                 except OSError as error:
-                    return explain(error, "the controller") or f"not of TLS: {error!r}"
+                    return failure_reason(error, "the controller") or f"not of TLS: {error!r}"
         finally:
             thread.join(10)
 

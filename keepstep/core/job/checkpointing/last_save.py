@@ -12,14 +12,14 @@ from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.events import CheckpointOffered, StopRequested
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.saving import (
-    obstacle,
     open_save,
     request_save,
     running_generation,
     saved_outcome,
     unsaved_outcome,
+    why_cannot_save,
 )
-from keepstep.core.job.protection.self_checks import SCRIPT, failed_check
+from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
 from keepstep.core.job.restoring import is_warming_up
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
@@ -70,7 +70,7 @@ def give_up(state: JobState, exit_code: int, reason: str, now_s: float) -> None:
 
 def _can_save(state: JobState) -> bool:
     """Return whether the ranks may hold steps that no checkpoint has."""
-    if state.config.checkpoints is None or state.checkpoints.loading is not None or obstacle(state):
+    if state.config.checkpoints is None or state.checkpoints.loading is not None or why_cannot_save(state):
         return False
     if state.lifecycle.restarting or state.lifecycle.finishing or state.lifecycle.pending_exit:
         return False
@@ -140,7 +140,7 @@ def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
     state.checkpoints.request = None
     workers = state.members.workers
     asked = [n for n in state.member_ranks if workers[n].active and not is_warming_up(state, n)]
-    if failed_check(state, SCRIPT):
+    if why_check_fails(state, SCRIPT):
         asked = []  # a failed step cannot be undone
     missing = tuple(sorted(set(range(state.config.world_size)) - {state.member_ranks[n] for n in asked}))
     state.actions.extend(RescueCheckpoint(worker=number, ranks=missing) for number in asked)

@@ -9,24 +9,25 @@ from keepstep.core.events import CheckpointCommitted, CheckpointStarted, Checkpo
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s, retry_s
 from keepstep.core.job.first_start import runs_unprotected
-from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check, why_no_mode
+from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails, why_no_mode
 from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.text import size
 
 REQUEST_REPEAT_S = 1.0
+REPLICAS_DIFFER = "replicas differ, so a new checkpoint could replace a good one with corrupted state"
 
 
-def obstacle(state: JobState) -> str:
-    """Return why no checkpoint can be saved, or an empty string."""
+def why_cannot_save(state: JobState) -> str | None:
+    """Return why no checkpoint can be saved, or None."""
     if state.protection.divergence:
-        return "replicas differ, so a new checkpoint could replace a good one with corrupted state"
+        return REPLICAS_DIFFER
     if state.members.launch.notice_at_s is None and runs_unprotected(state):
         return why_no_mode(state)
-    if why := state.members.launch.obstacle or failed_check(state, LOOP):
+    if why := state.members.launch.obstacle or why_check_fails(state, LOOP):
         return why
-    return (state.transparent and failed_check(state, SCRIPT)) or ""
+    return why_check_fails(state, SCRIPT) if state.transparent else None
 
 
 def running_generation(state: JobState) -> int:
@@ -43,7 +44,7 @@ def advance_saves(state: JobState, now_s: float) -> None:
     checkpoints, spec = state.checkpoints, settings(state)
     for save in list(checkpoints.saves.values()):
         _advance_save(state, save, now_s)
-    if (why := obstacle(state)) != checkpoints.obstacle:
+    if (why := why_cannot_save(state)) != checkpoints.obstacle:
         checkpoints.obstacle = why
         if why:
             state.log(f"no checkpoints are saved: {why}", "error")
@@ -214,7 +215,7 @@ def _advance_save(state: JobState, save: Save, now_s: float) -> None:
     elif (
         complete and state.protection.divergence and not save.committer
     ):  # found after the save was requested
-        fail(state, save, obstacle(state), now_s)
+        fail(state, save, REPLICAS_DIFFER, now_s)
         abandon(state, save)
     elif complete:
         _commit(state, save, now_s)

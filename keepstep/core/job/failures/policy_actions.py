@@ -13,13 +13,13 @@ from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen,
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.protection.copies import survives_without_workers
 from keepstep.core.job.protection.placement import vacancies
-from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.scheduling.migration import (
-    drain_rejection,
     drain_requested,
-    migration_rejection,
     migration_requested,
     undrain_requested,
+    why_reject_drain,
+    why_reject_migration,
 )
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
@@ -92,7 +92,7 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
             decision = replace(decision, action=PolicyAction.ALERT, reason=reason)
     dry = engine.policy.dry_run or state.config.observe
     if not dry and not decision.refused:
-        decision = replace(decision, refused=_rejection(state, decision))
+        decision = replace(decision, refused=_rejection_reason(state, decision) or "")
     engine.settle(decision, now_s)
     refused = decision.refused
     out = decision.rule.quarantine if not refused and decision.action is not PolicyAction.ALERT else "none"
@@ -181,19 +181,19 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
     )
 
 
-def _rejection(state: JobState, decision: Decision) -> str:
-    """Return why the decision cannot be executed now, or ""."""
+def _rejection_reason(state: JobState, decision: Decision) -> str | None:
+    """Return why the decision cannot be executed now, or None."""
     match decision.action:
         case PolicyAction.MIGRATE:
-            refusals = (migration_rejection(state, rank, "") for rank in decision.ranks)
-            return next((why for why in refusals if why is not None), "")
+            refusals = (why_reject_migration(state, rank, "") for rank in decision.ranks)
+            return next((why for why in refusals if why is not None), None)
         case PolicyAction.DRAIN if _leaves_bad_link(decision):
-            return _no_better_network(state, decision)
+            return _why_no_better_network(state, decision)
         case PolicyAction.DRAIN:
-            return drain_rejection(state, decision.signal.node) or ""
+            return why_reject_drain(state, decision.signal.node)
         case PolicyAction.REBUILD:
-            return _rebuild_rejection(state, decision)
-    return ""
+            return _why_not_rebuild(state, decision)
+    return None
 
 
 def _leaves_bad_link(decision: Decision) -> bool:
@@ -202,8 +202,8 @@ def _leaves_bad_link(decision: Decision) -> bool:
     return own_link and decision.action is PolicyAction.DRAIN
 
 
-def _no_better_network(state: JobState, decision: Decision) -> str:
-    """Return why the ranks would gain nothing from leaving their node, or "".
+def _why_no_better_network(state: JobState, decision: Decision) -> str | None:
+    """Return why the ranks would gain nothing from leaving their node, or None.
 
     Losses are estimates, so a place counts as better only if it loses less than half as much.
     """
@@ -217,15 +217,15 @@ def _no_better_network(state: JobState, decision: Decision) -> str:
     # Drains that were decided a moment ago have not claimed their targets yet.
     waiting = sum(move.target is None for move in state.moves.by_rank.values())
     if better >= len(decision.ranks) + waiting or (state.config.can_preempt and better == len(places)):
-        return ""
+        return None
     return "too few spares and free slots have a better network"
 
 
-def _rebuild_rejection(state: JobState, decision: Decision) -> str:
-    """Return why the ranks cannot be rebuilt, or "". Their machine may hold the only copy of their state."""
+def _why_not_rebuild(state: JobState, decision: Decision) -> str | None:
+    """Return why the ranks cannot be rebuilt, or None. Their machine may hold the only copy of their state."""
     assert state.newest is not None
     lost = _lost(state, decision)
-    if (why := unprotected(state, [state.newest.ranks[rank] for rank in lost])) is not None:
+    if (why := why_unrecoverable(state, [state.newest.ranks[rank] for rank in lost])) is not None:
         return f"protection is off ({why}), so killing it would end the job"
     excluded_node = decision.signal.node if decision.rule.quarantine == "node" else ""
     room = sum(spare.node != excluded_node for spare in state.reserves())
@@ -236,7 +236,7 @@ def _rebuild_rejection(state: JobState, decision: Decision) -> str:
     for rank in lost:
         if rank in state.protection.shards and not survives_without_workers(state, rank, killed):
             return f"rank {rank} has no live replica to rebuild from, and no complete mirror"
-    return ""
+    return None
 
 
 def _lost(state: JobState, decision: Decision) -> list[int]:
@@ -251,7 +251,7 @@ def _execute(state: JobState, decision: Decision, now_s: float) -> None:
     whole = decision.action is PolicyAction.DRAIN or (
         decision.action in (PolicyAction.REBUILD, PolicyAction.MIGRATE) and decision.rule.quarantine == "node"
     )
-    if whole and drain_rejection(state, node) is None:
+    if whole and why_reject_drain(state, node) is None:
         drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
     if decision.action is PolicyAction.MIGRATE and not whole:
         for rank in decision.ranks:

@@ -23,17 +23,17 @@ def enforce_protection(state: JobState, now_s: float) -> None:
         state.end(EXIT_UNPROTECTED, PROTECTION_REQUIRED + why, now_s, by="usage")
 
 
-def _why_unprotected(state: JobState, now_s: float) -> str:
+def _why_unprotected(state: JobState, now_s: float) -> str | None:
     launch, found = state.members.launch, protection(state)
     if state.protection.required_by_s is not None and now_s >= state.protection.required_by_s:
         waited = f"within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
         return f"{found.reason or 'no protected step was committed'} {waited}"
     if state.lifecycle.restarting:
-        return launch.obstacle
+        return launch.obstacle or None
     if not found.on:
         return found.reason
     if not every_shard_has_copy(state, complete=False):  # a mirror that is being rebuilt does not end the job
         return "some rank's state has no replica on another rank, and no mirror"
     if state.incident is None and not state.lifecycle.finishing and not can_get_replacement(state):
         return "there is no spare, and the restart limit is reached"
-    return ""
+    return None

@@ -48,7 +48,7 @@ def protection(state: JobState) -> Protection:
         return Protection(on=False, starting=launch.notice_at_s is not None, reason=why_no_mode(state))
     if state.protection.divergence:
         return Protection(on=False, reason=state.protection.divergence)
-    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+    if why := why_check_fails(state, SCRIPT) or why_check_fails(state, LOOP):
         return Protection(on=False, reason=why)
     newest = None if state.lifecycle.restarting else state.newest
     failing = {
@@ -79,7 +79,7 @@ def why_no_mode(state: JobState) -> str:
     return f"the script has not called keepstep.init(){because}"
 
 
-def failed_check(state: JobState, check: str) -> str | None:
+def why_check_fails(state: JobState, check: str) -> str | None:
     """Return why `check` fails on some member of the newest generation, or None."""
     for worker, failing in state.protection.self_checks.items():
         if check in failing and state.is_member(worker):
@@ -95,7 +95,7 @@ def count_lost_steps(state: JobState) -> None:
         state.incident.steps_lost = max(state.incident.steps_lost, state.progress.published, *steps)
 
 
-def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
+def why_unrecoverable(state: JobState, gone: Sequence[int]) -> str | None:
     """Return why the death of these members cannot be recovered, or None if it can."""
     found = protection(state)
     if (
@@ -129,10 +129,10 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     """Record a failed self-check. It is logged once until it passes again."""
     failing = state.protection.self_checks.setdefault(event.worker, {})
     known = event.check in failing
-    announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
+    announced = event.check in _CONSEQUENCES and why_check_fails(state, event.check) is not None
     # Ranks run the same code, so a variable is usually a problem on all.
     if state.transparent and not announced:
-        announced = failed_check(state, event.check) == event.reason
+        announced = why_check_fails(state, event.check) == event.reason
     failing[event.check] = event.reason
     if known or event.worker not in state.members.workers:
         return
@@ -151,7 +151,7 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     if failing.pop(event.check, None) is None:
         return
     _note(state, event.worker, event.check, "")
-    if event.check == LOOP and failed_check(state, LOOP):
+    if event.check == LOOP and why_check_fails(state, LOOP):
         return  # logged once, when the last rank has entered the loop
     still = protection(state)
     outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"

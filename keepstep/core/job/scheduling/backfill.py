@@ -17,7 +17,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.escaping import for_terminal
 
 
-def backfill_rejection(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
+def why_reject_backfill(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
     """Return why a backfill request would be rejected, or None."""
     if state.phase.is_past_training:
         return "the job is ending and no longer accepts backfill requests"
@@ -36,7 +36,7 @@ def backfill_rejection(state: JobState, event: BackfillAdded | BackfillRemoved) 
 
 
 def backfill_added(state: JobState, event: BackfillAdded) -> None:
-    if backfill_rejection(state, event) is not None:
+    if why_reject_backfill(state, event) is not None:
         return
     job = BackfillJob(
         number=state.fill.next_number,
@@ -50,7 +50,7 @@ def backfill_added(state: JobState, event: BackfillAdded) -> None:
 
 
 def backfill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
-    if backfill_rejection(state, event) is not None:
+    if why_reject_backfill(state, event) is not None:
         return
     job = state.fill.jobs[event.fill]
     job.removed = True

@@ -23,7 +23,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.job.protection.placement import group_of, store_node, target_for, vacancies
-from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check
+from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.node_groups import (
     OpenSlot,
@@ -49,7 +49,7 @@ LEAVING_REASON = "it is shutting down"
 # ---- requests ---------------------------------------------------------------------------------------
 
 
-def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
+def why_reject_migration(state: JobState, rank: int, to: str) -> str | None:
     """Return why a migration would be rejected, or None."""
     size = state.config.world_size
     if not 0 <= rank < size:
@@ -59,7 +59,7 @@ def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
         return f"rank {rank} is already migrating (stage {move.stage.value}, reason: {move.reason})"
     if state.phase is JobPhase.OVER or state.lifecycle.finishing:
         return "the job has finished"
-    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+    if why := why_check_fails(state, SCRIPT) or why_check_fails(state, LOOP):
         return f"protection is off: {why}"
     if state.lifecycle.restarting or state.newest is None or not state.progress.setup_over:
         return f"the job is still in setup: ranks can be migrated from step {state.setup_steps} on"
@@ -81,7 +81,7 @@ def _target_node_rejection(state: JobState, rank: int, to: str) -> str | None:
     return None
 
 
-def drain_rejection(state: JobState, node: str) -> str | None:
+def why_reject_drain(state: JobState, node: str) -> str | None:
     """Return why a drain would be rejected, or None."""
     if node not in state.members.slots:
         known = ", ".join(sorted(state.members.slots)) or "none"
@@ -91,7 +91,7 @@ def drain_rejection(state: JobState, node: str) -> str | None:
     return None
 
 
-def undrain_rejection(state: JobState, node: str) -> str | None:
+def why_reject_undrain(state: JobState, node: str) -> str | None:
     """Return why an undrain would be rejected, or None."""
     restricted = node in state.moves.draining or policy_quarantined_on(state, node)
     return None if restricted else f"node {node} is not being drained"
@@ -113,7 +113,7 @@ def clear_drain(state: JobState, node: str) -> None:
 
 
 def migration_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
-    refusal = migration_rejection(state, event.rank, event.to)
+    refusal = why_reject_migration(state, event.rank, event.to)
     if refusal is not None:
         state.log(f"rank {event.rank} will not be migrated: {refusal}", "warning")
         return
@@ -128,7 +128,7 @@ def migration_requested(state: JobState, event: MigrationRequested, now_s: float
 
 
 def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> None:
-    refusal = drain_rejection(state, event.node)
+    refusal = why_reject_drain(state, event.node)
     if refusal is not None:
         state.log(f"cannot drain node {event.node}: {refusal}", "warning")
         return
@@ -144,7 +144,7 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
 
 def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
     """Drain a node that is shutting down, until it has left or rejoined."""
-    if drain_rejection(state, event.node) is None:
+    if why_reject_drain(state, event.node) is None:
         state.moves.leaving.add(event.node)
         reason = f"{LEAVING_REASON} ({event.reason})"
         drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
@@ -159,7 +159,7 @@ def end_leave_drain(state: JobState, node: str) -> None:
 
 
 def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) -> None:
-    refusal = undrain_rejection(state, event.node)
+    refusal = why_reject_undrain(state, event.node)
     if refusal is not None:
         state.log(refusal, "warning")
         return
@@ -277,7 +277,7 @@ def advance_migrations(state: JobState, now_s: float) -> None:
         return
     if not state.progress.setup_over or state.incident is not None:
         return
-    if why := failed_check(state, SCRIPT):
+    if why := why_check_fails(state, SCRIPT):
         for rank in list(migrations.by_rank):
             _cancel(state, rank, f"protection is off: {why}", now_s)
         return

@@ -143,10 +143,10 @@ class Stream:
             for one, state in generators:
                 cells.write(one, "", state)
 
-    def catch_up(self) -> str:
-        """Return why the examples after a restore may differ from the lost rank's, or ""."""
+    def catch_up(self) -> str | None:
+        """Return why the examples after a restore may differ from the lost rank's, or None."""
         doubt = self._doubt or self._rewind[2]
-        return doubt and f"a streaming dataset may not continue exactly: {doubt}"
+        return f"a streaming dataset may not continue exactly: {doubt}" if doubt else None
 
     def _seek(self, mark: Mark | None) -> bool:
         """Read from a mark or the start up to the position, and return whether the examples were the same."""

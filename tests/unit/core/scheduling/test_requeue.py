@@ -13,15 +13,15 @@ from keepstep.core.scheduling.requeue import JobEnd, is_stalled, reason_to_reque
         (None, "", "the controller is lost"),
         (JobEnd(exit_code=75), "", "it ran out of nodes"),
         (JobEnd(exit_code=143, by="stop"), "time", "time"),
-        (JobEnd(exit_code=143, by="stop"), "", ""),
-        (JobEnd(exit_code=0), "time", ""),
-        (JobEnd(exit_code=1, by="script"), "time", ""),
-        (JobEnd(exit_code=75, by="script"), "", ""),
-        (JobEnd(exit_code=137), "", ""),
+        (JobEnd(exit_code=143, by="stop"), "", None),
+        (JobEnd(exit_code=0), "time", None),
+        (JobEnd(exit_code=1, by="script"), "time", None),
+        (JobEnd(exit_code=75, by="script"), "", None),
+        (JobEnd(exit_code=137), "", None),
     ],
 )
 def test_only_endings_that_a_new_allocation_can_fix_are_requeued(
-    end: JobEnd | None, stopped_for: str, reason: str
+    end: JobEnd | None, stopped_for: str, reason: str | None
 ) -> None:
     assert reason_to_requeue(end, stopped_for) == reason
 

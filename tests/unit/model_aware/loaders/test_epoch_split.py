@@ -137,7 +137,7 @@ def test_batch_size_that_follows_the_epoch_is_not_a_change():
 def test_sampler_with_a_shortened_epoch_cannot_be_resized():
     sampler = DistributedSampler(DATA, 2, 0, drop_last=True)
     sampler.num_samples, sampler.total_size = 10, 20
-    assert Cursor(DataLoader(DATA, sampler=sampler)).resize_problem()
+    assert Cursor(DataLoader(DATA, sampler=sampler)).why_not_resizable()
 
 
 class Numbers(IterableDataset):
@@ -169,7 +169,7 @@ def test_changed_batch_size_is_named_for_a_stream():
     ],
 )
 def test_other_sources_cannot_be_resized(loader, name):
-    assert f"the {name} cannot" in make_cursor(loader, 1, log=print, on_inexact=print).resize_problem()
+    assert f"the {name} cannot" in make_cursor(loader, 1, log=print, on_inexact=print).why_not_resizable()
 
 
 @pytest.mark.parametrize(

@@ -93,4 +93,4 @@ def test_replacement_inherits_lasting_reasons_for_inexactness():
     before.inexact.mark("lasting")
     before.inexact.mark("past", once=True)
     replacement.apply(lost.at_boundary(), b"", ())
-    assert after.inexact.take() == after.inexact.take() == "lasting"
+    assert after.inexact.take_reason() == after.inexact.take_reason() == "lasting"

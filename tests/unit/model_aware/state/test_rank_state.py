@@ -206,7 +206,7 @@ def test_only_records_that_may_lack_a_late_change_are_inexact(
     for payload, expected in zip(payloads, inexact, strict=True):
         target = make(state={})
         target.recorder.load(payload)
-        assert bool(target.protected.inexact.take()) == expected
+        assert bool(target.protected.inexact.take_reason()) == expected
 
 
 def test_a_new_entry_or_annex_is_recorded_but_is_not_a_late_change(make: Make) -> None:
@@ -230,7 +230,7 @@ def test_an_unsupported_value_late_in_training_ends_only_protection(make: Make) 
     rank.barrier(51)
     assert "state.handle" in rank.events[0].reason
     target.recorder.load(rank.newest())
-    assert "state.handle" in target.protected.inexact.take()
+    assert "state.handle" in target.protected.inexact.take_reason()
 
 
 def test_packing_for_one_copy_preserves_each_tensor() -> None:

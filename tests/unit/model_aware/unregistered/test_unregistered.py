@@ -255,7 +255,7 @@ def test_suspects(case: str, in_function: bool, tmp_path: Path) -> None:
     found, session = run_script(tmp_path, text)
     assert found == expected, session.messages
     assert len(session.messages) == len(expected), session.messages
-    assert bool(session.protected.inexact.take()) == any(expected.values())
+    assert bool(session.protected.inexact.take_reason()) == any(expected.values())
 
 
 def test_enumerate_index_is_found_through_a_wrapper(tmp_path: Path) -> None:

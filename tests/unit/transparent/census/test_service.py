@@ -310,7 +310,7 @@ def test_registry_that_cannot_be_captured_fails_the_census_only_for_other_conten
     rank, monkeypatch, refused_by
 ):
     if refused_by == "capture":
-        monkeypatch.setattr(rank.heap, "can_adopt", lambda module, name: "")
+        monkeypatch.setattr(rank.heap, "why_not_adoptable", lambda module, name: None)
     library = rank.install(REGISTRY.replace("], None", "], hashlib.md5()"))
     rank.commit()
     library.register("a")

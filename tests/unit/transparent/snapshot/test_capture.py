@@ -190,13 +190,13 @@ def test_an_adopted_global_that_becomes_unreadable_is_abandoned(tmp_path):
     script = """
         import hashlib, string
         string.cache = {}
-        allowed = heap.can_adopt("string", "cache")
+        allowed = heap.why_not_adoptable("string", "cache")
         heap.adopt("string", "cache")
         string.cache["hash"] = hashlib.sha256()
         commit()
-        report((allowed, heap.can_adopt("string", "cache").partition(":")[0], list(heap.abandoned), list(heap.adopted)))
+        report((allowed, heap.why_not_adoptable("string", "cache").partition(":")[0], list(heap.abandoned), list(heap.adopted)))
     """
-    assert outcome(tmp_path, script) == ("", "string.cache['hash']", [("string", "cache")], [])
+    assert outcome(tmp_path, script) == (None, "string.cache['hash']", [("string", "cache")], [])
 
 
 def test_pages_stay_few_and_mostly_unchanged_while_the_state_grows():

@@ -140,7 +140,7 @@ def test_a_capture_leaves_no_cyclic_garbage(tmp_path):
             for step in range(steps):
                 loss, batch, unread = model(torch.ones(2)).sum(), np.zeros(1000 + step), [hashlib.sha256()]
                 commit()
-                heap.can_adopt("string", "table")
+                heap.why_not_adoptable("string", "table")
                 Heap(heap._storages, isolated=True).capture((), [data[0], cycle])
                 loss.backward(), batch.sum(), next(cycle), lines.read(1)
         train(3)

@@ -15,7 +15,7 @@ from keepstep.worker.session import spare_check
 def test_healthy_device_passes_and_reports_free_memory() -> None:
     before = torch.random.get_rng_state()
     result = spare_check.check_device(torch.device("cpu"))
-    assert result.problem == ""
+    assert result.problem is None
     assert result.free_bytes > 1 << 20
     assert torch.equal(before, torch.random.get_rng_state()), "a check draws no random numbers"
 
