@@ -41,6 +41,7 @@ class AgentConfig:
             controller that takes over here listens on it.
         peer_port: The port for connections from other nodes. 0 picks a free port.
         mirror_memory_bytes: The most that mirrors may use here. 0 leaves it to the available memory.
+        mirror_rails: The addresses at which mirrors receive large entries. Empty means `advertise`.
         labels: Placement labels such as "rack" and "zone".
         controller_named: Whether the user supplied the controller's host name, which its certificate must
             then match.
@@ -75,6 +76,7 @@ class AgentConfig:
     control_address: str = ""
     peer_port: int = 0
     mirror_memory_bytes: int = 0
+    mirror_rails: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     controller_named: bool = True
     embedded: bool = False

@@ -20,6 +20,7 @@ from keepstep.monitor.network.messages import MAX_NETWORKS, ProbedNetwork
 from keepstep.monitor.sources.rdma_ports import nccl_selects, port_of_interface
 
 DEVICES = Path("/dev")
+INTERFACES = Path("/sys/class/net")
 
 
 def select_networks(selection: str) -> dict[str, str]:
@@ -72,11 +73,7 @@ def find_networks(
     probed = list(used)
     if not is_loopback(used[0]):  # otherwise nothing leaves this machine, and nor may probes
         ports = {address: port_of_interface(interface) for address, interface in interfaces.items()}
-        rails = [
-            address
-            for address, port in ports.items()
-            if port != interfaces[address] and nccl_selects(port, nccl)
-        ]
+        rails = _rdma_addresses(interfaces, nccl)
         if data_address is not None and not _can_use_rdma():
             rails = []
         used += _socket_addresses(environ, has_rdma=bool(rails))
@@ -108,6 +105,54 @@ def find_networks(
             chosen_class = _nccl_traffic_class(nccl) if port != interface and nccl_selects(port, nccl) else 0
         networks[address] = ProbedNetwork(name, interface, port, is_used, chosen_class if is_used else 0)
     return networks
+
+
+def mirror_rails(
+    selection: str | None, data_address: str, environ: Mapping[str, str] = os.environ
+) -> tuple[str, ...]:
+    """Return this host's addresses on the fastest of the networks that the job trains on.
+
+    Slower ones are left out, because a step waits for its slowest entry. The result is empty if the speed of the
+    advertised network is unknown, since all others could be slower.
+
+    Args:
+        selection: The value of --advertise. Mirrors stay on the interfaces that it selects.
+        data_address: The advertised address.
+    """
+    if is_loopback(data_address):
+        return ()
+    interfaces = {entry.address: entry.name for entry in local_interfaces() if entry.is_up}
+    if data_address not in interfaces or not _link_speed(interfaces[data_address]):
+        return ()
+    if selection is None:
+        others = _rdma_addresses(interfaces, nccl_settings(environ)) if _can_use_rdma() else []
+        others += _socket_addresses(environ, has_rdma=bool(others))
+    else:
+        others = [entry.address for entry in select_interfaces(selection)]
+    by_interface: dict[str, str] = {}
+    for address in (data_address, *others):
+        if address in interfaces and not is_loopback(address):
+            by_interface.setdefault(interfaces[address], address)
+    speeds = {name: _link_speed(name) for name in by_interface}
+    return tuple(address for name, address in by_interface.items() if speeds[name] == max(speeds.values()))
+
+
+def _link_speed(interface: str) -> int:
+    """Return the speed in Mbit/s, or 0 if it is unknown or made up, as by a bridge such as docker0."""
+    folder = INTERFACES / interface
+    try:
+        return 0 if (folder / "bridge").exists() else max(0, int((folder / "speed").read_text()))
+    except (OSError, ValueError):
+        return 0
+
+
+def _rdma_addresses(interfaces: Mapping[str, str], nccl: Mapping[str, str]) -> list[str]:
+    """Return the addresses on the RDMA ports that NCCL may use. `interfaces` has the names by address."""
+    return [
+        address
+        for address, interface in interfaces.items()
+        if (port := port_of_interface(interface)) != interface and nccl_selects(port, nccl)
+    ]
 
 
 def _socket_addresses(environ: Mapping[str, str], *, has_rdma: bool) -> list[str]:

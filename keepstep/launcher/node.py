@@ -20,6 +20,7 @@ from keepstep.config import gpu_count, numa
 from keepstep.config.addresses import Endpoint, node_addresses, node_name
 from keepstep.config.node_rank import unique_name
 from keepstep.config.options import NodeOptions
+from keepstep.config.probed_networks import mirror_rails
 from keepstep.config.settings import STOP_SIGNALS
 from keepstep.core.text import counted
 from keepstep.errors import ProtectionError
@@ -75,6 +76,7 @@ def agent_config(
         control_address="" if control_address == advertise else control_address,
         peer_port=node.peer_port,
         mirror_memory_bytes=node.mirror_memory_bytes,
+        mirror_rails=mirror_rails(node.advertise, advertise),
         stop_grace_s=node.stop_grace_s,
         isolation_timeout_s=node.isolation_timeout_s,
         cpus=numa.bindings(node.numa_binding, node.slots, log_line),

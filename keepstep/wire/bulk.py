@@ -26,7 +26,7 @@ class BulkConnection:
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
         self._timeout_s: float | None = None
-        self._aborted = False
+        self.aborted = False
         self._lock = threading.Lock()
 
     @property
@@ -40,13 +40,13 @@ class BulkConnection:
         """Use `sock` from now on, which may not be connected yet. Raises OSError after `abort`."""
         with self._lock:
             self._socket = sock
-            if self._aborted:
+            if self.aborted:
                 raise ConnectionAbortedError("the connection is closed")
 
     def abort(self) -> None:
         """Unblock the owning thread. No more data is sent after this returns. Thread-safe."""
         with self._lock, contextlib.suppress(OSError):
-            self._aborted = True
+            self.aborted = True
             # SSLSocket.shutdown would switch a concurrent send to plain text.
             socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 

@@ -5,6 +5,9 @@ authenticates again and sends `MirrorOpen`. Each request gets one `MirrorReply`,
 
 An entry's *body* is its bytes, unframed, followed by one frame with their checksums. Only workers compute and
 verify checksums, so they cover both directions and the time in the agent's memory.
+
+A writer on the agent's own node sends only that frame. It writes the bytes into extents of the agent's memory
+(`keepstep.wire.mirror_memory`), which an additional `MirrorReply` grants first.
 """
 
 from __future__ import annotations
@@ -43,6 +46,32 @@ class MirrorEntry:
     serial: int = 0
 
 
+@message("MirrorFile")
+class MirrorFile:
+    """The agent's open file that holds a mirror."""
+
+    pid: int
+    descriptor: int
+    device: int
+    inode: int
+
+
+@message("MirrorExtent")
+class MirrorExtent:
+    """A range of a mirror's memory."""
+
+    offset: int
+    size_bytes: int
+
+
+@message("MirrorJoin")
+class MirrorJoin:
+    """In place of `MirrorOpen`: add this connection to the mirror's current writer, whose number is `writer`."""
+
+    rank: int
+    writer: int
+
+
 @message("MirrorOpen")
 class MirrorOpen:
     """The first request. The reply is followed by one `MirrorEntry` per entry, oldest first.
@@ -50,20 +79,32 @@ class MirrorOpen:
     Attributes:
         generation: A generation in which the caller runs the rank. It fences all earlier writers. None only reads.
         reserve_bytes: The memory that a writer expects to need.
+        pid: The writer's process, within `pid_scope`.
     """
 
     rank: int
     mode: Literal["read", "write", "discard"]
     generation: int | None = None
     reserve_bytes: int = 0
+    pid: int = 0
+    pid_scope: str | None = None
 
 
 @message("MirrorPut")
 class MirrorPut:
-    """Store `entry`, whose body follows, and delete the keys in `drop`, in one atomic change."""
+    """Store `entry`, whose body follows, and delete the keys in `drop`, in one atomic change.
+
+    Attributes:
+        ticket: Counts the writer's changes over all its connections.
+        ordered: All earlier changes are complete. A copy of one that arrives later is rejected.
+        shared: The writer puts the bytes into the agent's memory itself.
+    """
 
     entry: MirrorEntry | None
     drop: tuple[str, ...] = ()
+    ticket: int = 0
+    ordered: bool = True
+    shared: bool = False
 
 
 @message("MirrorGet")
@@ -82,6 +123,9 @@ class MirrorReply:
         refused: The `error` is a lack of memory.
         entries: The number of `MirrorEntry` messages that follow.
         held_bytes: The memory that the mirror occupies, and `peak_bytes` the most that it has occupied.
+        writer: A new writer's number, and `rails` the addresses at which more connections can join it.
+        file: The mirror's memory, for a new writer on the same node. Otherwise that gets an `unshared_reason`.
+        extents: Where to write the bytes of a shared entry.
     """
 
     error: str = ""
@@ -89,3 +133,8 @@ class MirrorReply:
     entries: int = 0
     held_bytes: int = 0
     peak_bytes: int = 0
+    writer: int = 0
+    rails: tuple[str, ...] = ()
+    file: MirrorFile | None = None
+    unshared_reason: str | None = None
+    extents: tuple[MirrorExtent, ...] = ()

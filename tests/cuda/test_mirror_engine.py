@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
+import pytest
 import torch
 from torch import nn
 
+from keepstep.wire.mirror_memory import WINDOW_BYTES
+from keepstep.worker.mirror import bodies, mapping
+from keepstep.worker.mirror.client import MirrorError
+from keepstep.worker.tensors.buffers import memory_of
+from keepstep.worker.tensors.device_budget import budget_of
+from keepstep.worker.transfer.pinned import DeviceReader
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
-from tests.support.mirrored_rank import Net, Rank
-from tests.support.mirrors import mirror_nodes
+from tests.support.mirrored_rank import Net, Rank, WideNet
+from tests.support.mirrors import mirror_nodes, socket_traffic
 
 
 def clipped(rank: Rank) -> None:
@@ -59,3 +68,54 @@ def count_waits() -> None:
 
 def test_host_waits_do_not_depend_on_the_number_of_tensors(stub: Lane) -> None:
     stub.spawn(count_waits)
+
+
+def train_large_shard(own: str, budget_bytes: int) -> dict[str, float]:
+    """Train, check the mirror, and return which share of a step's tensor bytes took each path."""
+    budget_of(torch.device("cuda", 0))._granted_bytes = budget_bytes
+    with mirror_nodes("a", own=own) as nodes, Rank(nodes, model=lambda: WideNet().cuda()) as rank:
+        rank.check_rebuilds = False
+        assert rank.start().train(2, backward=clipped).mirror.flush(), rank.mirror.coverage
+        writer = rank.mirror._uplink._writer
+        before_bytes = writer.sent_bytes
+        with (
+            socket_traffic() as sizes,
+            mock.patch.object(bodies, "checksum", wraps=bodies.checksum) as checksum,
+            mock.patch.object(bodies.ctypes, "memmove", wraps=bodies.ctypes.memmove) as memmove,
+        ):
+            assert rank.train(1, backward=clipped).mirror.flush()
+        counts = {
+            "socket": sum(sizes),
+            "host checksum": sum(len(call.args[0]) for call in checksum.call_args_list),
+            "host copy": sum(call.args[2] for call in memmove.call_args_list),
+        }
+        assert rank.rebuilt_states() == {step: rank.history[step] for step in (2, 3)}
+        value = max(nodes.stores["a"]._mirrors[0].values.values(), key=lambda value: value.entry.size_bytes)
+        max(value.views(), key=len)[5000] ^= 1
+        with rank.reader() as reader, pytest.raises(MirrorError, match="is corrupt"):
+            reader.read(value.entry.key)
+    writer._thread.join(60)
+    shares = {path: round(count / (writer.sent_bytes - before_bytes), 2) for path, count in counts.items()}
+    return {path: share for path, share in shares.items() if share} | dict.fromkeys(nodes.warnings, 1)
+
+
+def take_each_path() -> None:
+    control.configure(copy_ms=2)
+    assert (paths := train_large_shard("a", 1 << 30)) == {}, paths
+    assert (paths := train_large_shard("a", 0)) == {"host checksum": 1}, paths
+    assert control.totals()["pinned_bytes"] < WINDOW_BYTES  # a closed mirror is unpinned
+    assert (paths := train_large_shard("b", 1 << 30)) == {"socket": 1}, paths
+    with mock.patch.object(mapping._runtime, "cudaHostRegister", return_value=2):
+        *taken, warning = train_large_shard("a", 0)
+    assert taken == ["host checksum", "host copy"] and "ulimit -l" in warning, (taken, warning)
+
+    data = torch.randint(256, (21 << 20,), dtype=torch.uint8)
+    chunks = DeviceReader([data.cuda()]).chunks()
+    with control.count() as counted:
+        first = bytes(next(chunks))
+    assert counted.host_copies == 4  # three are in flight while the first is sent
+    assert first + b"".join(map(bytes, chunks)) == bytes(memory_of(data))
+
+
+def test_large_entries_take_the_shortest_path(stub: Lane) -> None:
+    stub.spawn(take_each_path)

@@ -34,6 +34,19 @@ class Net(nn.Module):
         return self.head(hidden.tanh()).float().square().sum()
 
 
+class WideNet(nn.Module):
+    """Has groups of over 1 MiB, a tensor that is not contiguous, and tensors of odd sizes."""
+
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(1201, 1201)
+        self.transposed = nn.Parameter(torch.randn(201, 1201).t())
+
+    def forward(self, step):
+        inputs = torch.full((1201,), 1 / (step + 1), device=self.transposed.device)
+        return (self.first(inputs) @ self.transposed).square().sum()
+
+
 def adamw(model):
     return [torch.optim.AdamW(model.parameters(), lr=0.01)]
 

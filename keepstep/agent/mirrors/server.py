@@ -1,6 +1,7 @@
 """The listener for mirror traffic (`keepstep.wire.mirrors`), with one thread per connection.
 
-Data moves directly between the socket and the store's memory, so the agent's event loop never sees it. Peers
+Data moves directly between the socket and the store's memory, so the agent's event loop never sees it. Without
+TLS, an extent of up to 64 MiB takes one system call, so the threads do not wait for each other's GIL. Peers
 authenticate as they do on the peer listener, over TLS if it is configured.
 """
 
@@ -8,13 +9,15 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NoReturn
 
-from keepstep.agent.mirrors.blocks import BLOCK_BYTES
 from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError
 from keepstep.errors import WireError
 from keepstep.wire import codec
 from keepstep.wire.bulk import BulkConnection
+from keepstep.wire.identity import pid_scope
 from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PeerHello
 from keepstep.wire.mirrors import (
@@ -22,6 +25,7 @@ from keepstep.wire.mirrors import (
     MAX_META_BYTES,
     MirrorEntry,
     MirrorGet,
+    MirrorJoin,
     MirrorOpen,
     MirrorPut,
     MirrorReply,
@@ -31,6 +35,7 @@ HELLO_TIMEOUT_S = 10.0
 STALL_TIMEOUT_S = 60.0  # without progress in the middle of a request
 MAX_CONNECTIONS = 1024
 _CLOSE_TIMEOUT_S = 2.0
+_SKIP_BYTES = 2 << 20
 
 log = logging.getLogger(__name__)
 
@@ -57,11 +62,24 @@ class MirrorServer:
         self._token = token
         self._tls = tls
         self._fenced = fenced
-        self._listener: ThreadedListener | None = None
+        self._listeners: list[ThreadedListener] = []
+        self._rails: list[str] = []
 
-    def open(self, host: str) -> None:
-        """Listen on a free port of the IP address `host`. Raises OSError."""
-        self._listener = ThreadedListener(
+    def open(self, host: str, rails: Sequence[str] = ()) -> None:
+        """Listen on a free port of the IP address `host`. Raises OSError.
+
+        Args:
+            rails: The IP addresses to which other nodes send large entries. By default, that is `host`.
+        """
+        self.address = self._listen(host)
+        for rail in rails:
+            try:
+                self._rails.append(self.address if rail == host else self._listen(rail))
+            except OSError as error:
+                log.warning("mirrors cannot use the address %s: %s", rail, error)
+
+    def _listen(self, host: str) -> str:
+        listener = ThreadedListener(
             host,
             self._token,
             "mirror",
@@ -72,21 +90,24 @@ class MirrorServer:
             node=self._node,
             rejection_reason=lambda hello: self._fenced(hello.worker),
         )
-        self.address = self._listener.address
+        self._listeners.append(listener)
+        return listener.address
 
     def close(self) -> None:
         """Stop listening, abort all connections and wait for their threads."""
-        if self._listener is not None:
-            self._listener.close(_CLOSE_TIMEOUT_S)
+        for listener in self._listeners:
+            listener.close(_CLOSE_TIMEOUT_S)
 
     def abort_fenced(self) -> None:
         """Abort the connections of fenced workers, which frees their incomplete entries."""
-        if self._listener is not None:
-            self._listener.abort_rejected()
+        for listener in self._listeners:
+            listener.abort_rejected()
 
     def _serve(self, connection: BulkConnection, hello: PeerHello) -> None:
+        is_local = hello.node == self._node
+        rails = (self.address,) if is_local or not self._rails else tuple(self._rails)
         try:
-            _Session(self._store, connection, hello.worker).run(self.world_size)
+            _Session(self._store, connection, hello.worker, rails, is_local=is_local).run(self.world_size)
         except (OSError, WireError) as error:
             log.debug("closed the mirror connection of worker %s: %s", hello.worker, error)
 
@@ -94,14 +115,30 @@ class MirrorServer:
 class _Session:
     """The requests of one authenticated connection."""
 
-    def __init__(self, store: MirrorStore, connection: BulkConnection, worker: int) -> None:
+    def __init__(
+        self,
+        store: MirrorStore,
+        connection: BulkConnection,
+        worker: int,
+        rails: tuple[str, ...],
+        *,
+        is_local: bool,
+    ) -> None:
         self._store = store
         self._connection = connection
         self._worker = worker
+        self._rails = rails
+        self._is_local = is_local
 
     def run(self, world_size: int) -> None:
-        request = self._connection.receive_message(MirrorOpen)
+        request = codec.decode(self._connection.receive_frame())
         try:
+            if isinstance(request, MirrorJoin):
+                handle = self._store.join(request.rank, self._worker, request.writer)
+                self._reply(handle)
+                self._answer_requests(handle)
+            if not isinstance(request, MirrorOpen):
+                raise WireError(f"expected MirrorOpen, got {type(request).__name__}")
             if not 0 <= request.rank < world_size:
                 raise RejectedError(f"there is no rank {request.rank}")
             if request.mode != "read" and request.generation is None:
@@ -120,53 +157,79 @@ class _Session:
             self._store.discard(handle, self._worker)
             connection.send_message(MirrorReply())
             return
-        if request.mode == "write":
-            self._store.begin_writing(handle, self._worker, request.reserve_bytes)
+        reply = self._begin_writing(handle, request) if request.mode == "write" else MirrorReply()
         entries, handle.entries = handle.entries, []
-        self._reply(handle, len(entries))
+        mirror = handle.mirror
+        connection.send_message(
+            replace(reply, entries=len(entries), held_bytes=mirror.held_bytes, peak_bytes=mirror.peak_bytes)
+        )
         for entry in entries:
             connection.send_message(entry)
+        self._answer_requests(handle)
+
+    def _begin_writing(self, handle: MirrorHandle, request: MirrorOpen) -> MirrorReply:
+        self._store.begin_writing(handle, self._worker, request.reserve_bytes)
+        reply = MirrorReply(writer=handle.number, rails=self._rails)
+        if not self._is_local:
+            return reply
+        if request.pid_scope != pid_scope() or not 0 < request.pid < 1 << 31:
+            return replace(reply, unshared_reason="the agent cannot see the rank's process")
+        try:
+            return replace(reply, file=self._store.share(handle, request.pid))
+        except OSError as error:
+            return replace(reply, unshared_reason=str(error))
+
+    def _answer_requests(self, handle: MirrorHandle) -> NoReturn:
+        connection = self._connection
         while True:
             connection.set_timeout(None)  # a step can take any time
             message = codec.decode(connection.receive_frame())
             connection.set_timeout(STALL_TIMEOUT_S)
             match message:
                 case MirrorPut(entry=MirrorEntry() as entry):
-                    self._put(handle, entry, message.drop)
+                    self._put(handle, entry, message)
                 case MirrorPut():
-                    self._store.commit(handle, None, message.drop)
+                    self._store.commit(handle, None, message.drop, message.ticket)
                     self._reply(handle)
                 case MirrorGet():
                     self._get(handle, message)
                 case _:
                     raise WireError(f"{type(message).__name__} is not a request for a mirror")
 
-    def _put(self, handle: MirrorHandle, entry: MirrorEntry, drop: tuple[str, ...]) -> None:
+    def _put(self, handle: MirrorHandle, entry: MirrorEntry, request: MirrorPut) -> None:
         if entry.size_bytes < 0 or len(entry.key) > MAX_KEY_CHARS or len(entry.meta) > MAX_META_BYTES:
             raise WireError("the size, key or metadata of an entry is out of bounds")
+        if request.shared and handle.pid is None:
+            raise WireError("the mirror's memory is not shared with this writer")
         try:
             value = self._store.allocate(handle, entry)
         except RejectedError:
-            self._skip_body(entry)  # the writer reads the reason only after it has sent the body
+            if not request.shared:
+                self._skip_body(entry)  # the writer reads the reason only after it has sent the body
             raise
         try:
-            for view in value.views():
-                self._connection.receive_into(view)
+            if request.shared:
+                value.writing_pid = handle.pid
+                self._connection.send_message(MirrorReply(extents=tuple(value.extents)))
+            else:
+                for view in value.views():
+                    self._connection.receive_into(view)
             value.checksums = self._receive_checksums(entry)
-            self._store.commit(handle, value, drop)
+            value.writing_pid = None
+            self._store.commit(handle, value, request.drop, request.ticket, ordered=request.ordered)
         except BaseException:
             self._store.release(handle, value)
             raise
         self._reply(handle)
 
     def _skip_body(self, entry: MirrorEntry) -> None:
-        scratch = memoryview(bytearray(min(entry.size_bytes, BLOCK_BYTES)))
-        for start in range(0, entry.size_bytes, BLOCK_BYTES):
+        scratch = memoryview(bytearray(min(entry.size_bytes, _SKIP_BYTES)))
+        for start in range(0, entry.size_bytes, _SKIP_BYTES):
             self._connection.receive_into(scratch[: entry.size_bytes - start])
         self._receive_checksums(entry)
 
     def _receive_checksums(self, entry: MirrorEntry) -> bytes:
-        return self._connection.receive_frame(64 + entry.size_bytes // 1024)
+        return self._connection.receive_frame(64 + entry.size_bytes // 256)
 
     def _get(self, handle: MirrorHandle, request: MirrorGet) -> None:
         value = self._store.pin(handle, request.key, request.serial)
@@ -178,8 +241,6 @@ class _Session:
         finally:
             self._store.release(handle, value)
 
-    def _reply(self, handle: MirrorHandle, entries: int = 0) -> None:
+    def _reply(self, handle: MirrorHandle) -> None:
         mirror = handle.mirror
-        self._connection.send_message(
-            MirrorReply(entries=entries, held_bytes=mirror.held_bytes, peak_bytes=mirror.peak_bytes)
-        )
+        self._connection.send_message(MirrorReply(held_bytes=mirror.held_bytes, peak_bytes=mirror.peak_bytes))

@@ -7,16 +7,15 @@ store. Its lock is never held while data is copied or memory is unmapped.
 from __future__ import annotations
 
 import itertools
-import mmap
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from keepstep.agent.mirrors.blocks import IdleBlocks, block_sizes, new_block, total_bytes
+from keepstep.agent.mirrors.arena import Arena
 from keepstep.core.text import size
 from keepstep.errors import KeepstepError
 from keepstep.inputs.host_memory import HostMemory, read_host_memory
-from keepstep.wire.mirrors import MAX_ENTRIES, MirrorEntry
+from keepstep.wire.mirrors import MAX_ENTRIES, MirrorEntry, MirrorExtent, MirrorFile
 
 # Shares of the headroom. Below the first, mirrors that their writers can rebuild are evicted. Below the second,
 # so are those that may be the only copy of a failed rank's state.
@@ -38,25 +37,24 @@ class Value:
 
     entry: MirrorEntry
     generation: int
-    blocks: list[mmap.mmap]
+    arena: Arena
+    extents: list[MirrorExtent]
+    writing_pid: int | None = None  # the process that was granted the extents, until it has filled them
     checksums: bytes = b""
     users: int = 1  # the writer or the mirror, and each running download
 
     def views(self) -> Iterator[memoryview]:
-        """Yield the entry's bytes, in order."""
-        left = self.entry.size_bytes
-        for block in self.blocks:
-            yield memoryview(block)[:left]
-            left -= len(block)
+        """Return the entry's bytes, in order."""
+        return map(self.arena.view, self.extents)
 
 
 @dataclass(eq=False, slots=True)
 class StoredMirror:
-    """One rank's entries, oldest first. `held_bytes` includes idle blocks and incomplete entries."""
+    """One rank's entries, oldest first. `held_bytes` includes free extents and incomplete entries."""
 
     rank: int
     values: dict[str, Value] = field(default_factory=dict)
-    idle: IdleBlocks = field(default_factory=IdleBlocks)
+    arena: Arena = field(default_factory=Arena)
     reserved_bytes: int = 0
     held_bytes: int = 0
     peak_bytes: int = 0
@@ -66,13 +64,23 @@ class StoredMirror:
 
 @dataclass(eq=False, slots=True)
 class MirrorHandle:
-    """One connection's access to a mirror. `revoked` says why it may no longer write."""
+    """One reader's or writer's access to a mirror.
+
+    Attributes:
+        revoked: Why it may no longer write.
+        number: Identifies a writer to its further connections.
+        pid: The writer's process, if it may map the mirror's memory.
+        ordered_ticket: The writer's last change that followed all earlier ones.
+    """
 
     mirror: StoredMirror
     generation: int
     entries: list[MirrorEntry]
     revoked: str = ""
     evicted: bool = False
+    number: int = 0
+    pid: int | None = None
+    ordered_ticket: int = 0
 
 
 class MirrorStore:
@@ -127,7 +135,28 @@ class MirrorStore:
             self._reserve(mirror, max(reserve_bytes, mirror.held_bytes), memory)
             _revoke(mirror, f"worker {worker} opened the mirror in generation {handle.generation}")
             mirror.writer = handle
+            handle.number = next(self._serials)
             handle.entries = [value.entry for value in mirror.values.values()]
+
+    def share(self, handle: MirrorHandle, pid: int) -> MirrorFile:
+        """Let a new writer on this node map the mirror. Raises OSError with the reason if it cannot."""
+        mirror = handle.mirror
+        with self._lock:
+            self._check_writer(handle)
+            if not mirror.arena.size_bytes:
+                mirror.arena = Arena(shared=True)
+            if mirror.arena.file is None:
+                raise OSError("an earlier writer began it over TCP")
+            handle.pid = pid
+            return mirror.arena.file
+
+    def join(self, rank: int, worker: int, number: int) -> MirrorHandle:
+        """Return the handle of the rank's writer, for another of its connections. Only the first one closes it."""
+        with self._lock:
+            handle = self._mirrors[rank].writer if rank in self._mirrors else None
+            if handle is None or handle.number != number or self._owners[rank][1] != worker:
+                raise RejectedError(f"worker {worker} no longer writes the mirror of rank {rank}")
+            return handle
 
     def close(self, handle: MirrorHandle) -> None:
         """End a connection's access. The entries stay."""
@@ -150,29 +179,37 @@ class MirrorStore:
         mirror = handle.mirror
         with self._lock:
             self._check_writer(handle)
-            blocks, missing = mirror.idle.take(block_sizes(entry.size_bytes))
-        value = Value(replace(entry, serial=next(self._serials)), handle.generation, blocks)
-        try:
-            self._grow(mirror, total_bytes(missing), _overhead_bytes(entry))
-        except RejectedError:
-            with self._lock:
-                mirror.idle.add(blocks)
-            raise
-        try:
-            for block_bytes in missing.elements():
-                blocks.append(new_block(block_bytes))
-        except OSError as error:
-            with self._lock:
-                mirror.held_bytes -= total_bytes(block_sizes(entry.size_bytes)) - sum(map(len, blocks))
-                _release(mirror, value)
-            raise RejectedError(f"cannot allocate memory: {error.strerror}", refused=True) from None
-        return value
+            growth_bytes = mirror.arena.growth_bytes(entry.size_bytes)
+            held_bytes = mirror.held_bytes + growth_bytes + _overhead_bytes(entry)
+            self._admit(mirror, held_bytes, growth_bytes)
+            try:
+                extents = mirror.arena.allocate(entry.size_bytes)
+            except OSError as error:
+                raise RejectedError(f"cannot allocate memory: {error.strerror}", refused=True) from None
+            mirror.held_bytes = held_bytes
+            mirror.peak_bytes = max(mirror.peak_bytes, held_bytes)
+            return Value(replace(entry, serial=next(self._serials)), handle.generation, mirror.arena, extents)
 
-    def commit(self, handle: MirrorHandle, value: Value | None, drop: Iterable[str]) -> None:
-        """Atomically delete the keys in `drop` and store `value`. After an error the caller still owns `value`."""
+    def commit(
+        self,
+        handle: MirrorHandle,
+        value: Value | None,
+        drop: Iterable[str],
+        ticket: int = 0,
+        *,
+        ordered: bool = True,
+    ) -> None:
+        """Atomically delete the keys in `drop` and store `value`. After an error the caller still owns `value`.
+
+        `ticket` and `ordered` are those of `MirrorPut`.
+        """
         mirror = handle.mirror
         with self._lock:
             self._check_writer(handle)
+            if ticket < handle.ordered_ticket:
+                raise RejectedError("the change was already made on another connection")
+            if ordered:
+                handle.ordered_ticket = ticket
             keys = {*drop} if value is None else {*drop, value.entry.key}
             if value is not None and len(mirror.values) >= MAX_ENTRIES and keys.isdisjoint(mirror.values):
                 raise RejectedError(f"the mirror already has {MAX_ENTRIES} entries", refused=True)
@@ -223,6 +260,8 @@ class MirrorStore:
                 for mirror in list(self._mirrors.values())
                 if _obsolete(mirror, mirror.rank in assigned, published)
             ]
+            for mirror in self._mirrors.values():
+                mirror.arena.reclaim()
         del garbage
         memory = self._read_memory()
         with self._lock:
@@ -245,22 +284,16 @@ class MirrorStore:
 
     # ---- internals ----
 
-    def _grow(self, mirror: StoredMirror, block_bytes: int, overhead_bytes: int) -> None:
-        """Account for new blocks, which first displace idle ones if the reservation is used up."""
-        memory = self._read_memory() if block_bytes else None
-        with self._lock:
-            excess_bytes = mirror.held_bytes + block_bytes + overhead_bytes - mirror.reserved_bytes
-            garbage = mirror.idle.trim(excess_bytes) if block_bytes else []
-            mirror.held_bytes -= sum(map(len, garbage))
-            held_bytes = mirror.held_bytes + block_bytes + overhead_bytes
-            if held_bytes > mirror.reserved_bytes:
-                self._reserve(mirror, held_bytes, memory or self._read_memory())
-            elif memory and memory.available_bytes - block_bytes < memory.headroom_bytes * EVICT_SHARE:
+    def _admit(self, mirror: StoredMirror, held_bytes: int, growth_bytes: int) -> None:
+        """Check that the mirror may hold `held_bytes`, of which `growth_bytes` are new pages."""
+        if held_bytes > mirror.reserved_bytes:
+            self._reserve(mirror, held_bytes, self._read_memory())
+        elif growth_bytes:
+            memory = self._read_memory()
+            if memory.available_bytes - growth_bytes < memory.headroom_bytes * EVICT_SHARE:
                 raise RejectedError(
                     f"only {size(memory.available_bytes)} of host memory is left", refused=True
                 )
-            mirror.held_bytes, mirror.peak_bytes = held_bytes, max(mirror.peak_bytes, held_bytes)
-        del garbage
 
     def _reserve(self, mirror: StoredMirror, reserve_bytes: int, memory: HostMemory) -> None:
         if reserve_bytes > mirror.reserved_bytes:
@@ -303,8 +336,8 @@ class MirrorStore:
         if self._mirrors.get(mirror.rank) is mirror:
             del self._mirrors[mirror.rank]
         _revoke(mirror, reason, evicted=evicted)
-        garbage = (mirror.values, mirror.idle)
-        mirror.values, mirror.idle = {}, IdleBlocks()
+        garbage = (mirror.values, mirror.arena)
+        mirror.values, mirror.arena = {}, Arena()
         return garbage
 
 
@@ -330,9 +363,12 @@ def _drop(mirror: StoredMirror, keys: Iterable[str]) -> None:
 def _release(mirror: StoredMirror, value: Value) -> None:
     value.users -= 1
     if value.users == 0:
-        mirror.idle.add(value.blocks)
+        if value.writing_pid is None:
+            value.arena.free(value.extents)
+        else:
+            value.arena.withhold(value.extents, value.writing_pid)
         mirror.held_bytes -= _overhead_bytes(value.entry)
-        value.blocks = []
+        value.extents = []
 
 
 def _overhead_bytes(entry: MirrorEntry) -> int:

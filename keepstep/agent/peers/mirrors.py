@@ -51,7 +51,7 @@ class MirrorService:
         """Send a worker the address of the mirror listener. Raises WireError if it cannot be opened."""
         if not self.server.address:
             try:
-                self.server.open(parse_address(peer_address)[0])
+                self.server.open(parse_address(peer_address)[0], self._config.mirror_rails)
             except OSError as error:
                 raise WireError(f"cannot listen for mirror traffic: {error}") from None
             self._listening.set()

@@ -9,61 +9,54 @@ from __future__ import annotations
 import contextlib
 import json
 import mmap
+import os
 import socket
 import threading
-import time
-from collections import deque
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Callable
 from typing import TypeAlias
 
 from keepstep.errors import KeepstepError
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.dial import SocketCallback
+from keepstep.wire.identity import pid_scope
 from keepstep.wire.mirrors import (
-    MAX_KEY_CHARS,
-    MAX_META_BYTES,
     MirrorEntry,
     MirrorGet,
+    MirrorJoin,
     MirrorOpen,
-    MirrorPut,
     MirrorReply,
 )
-from keepstep.worker.mirror.bodies import GATHER_BYTES, Buffer, description_checksum, receive_body, send_body
+from keepstep.worker.mirror.bodies import GATHER_BYTES, description_checksum, receive_body
+from keepstep.worker.mirror.writer import MirrorError as MirrorError
+from keepstep.worker.mirror.writer import MirrorWriter as MirrorWriter
+from keepstep.worker.mirror.writer import receive_reply
 
 Entry: TypeAlias = MirrorEntry
 
 STALL_TIMEOUT_S = 10.0  # without progress
-MAX_QUEUED = 65_536
 MAX_NEAR_READERS = 8
-_JOIN_TIMEOUT_S = 1.0
 _FAILURES = (OSError, ValueError, KeepstepError)
-
-_Open = Callable[[BulkConnection], tuple[MirrorReply, dict[str, Entry]]]
-
-
-class MirrorError(KeepstepError):
-    """A request to a mirror failed. `corrupt` means a checksum mismatch, and `refused` a lack of memory."""
-
-    def __init__(self, reason: str, *, corrupt: bool = False, refused: bool = False) -> None:
-        super().__init__(reason)
-        self.corrupt = corrupt
-        self.refused = refused
 
 
 class MirrorClient:
     """Opens mirrors. Thread-safe.
 
     Args:
-        dial: Opens an authenticated connection to the mirror listener of a node.
+        dial: Opens an authenticated connection to the mirror listener of a node, optionally at a given address.
         locate: Returns a JSON list of the nodes that hold a mirror of a rank.
+        log: Receives each reason for a slower path once, on any thread.
     """
 
     def __init__(
-        self, dial: Callable[[str, SocketCallback], socket.socket], locate: Callable[[int], bytes | None]
+        self,
+        dial: Callable[[str, SocketCallback, str | None], socket.socket],
+        locate: Callable[[int], bytes | None],
+        log: Callable[[str], None],
     ) -> None:
         self._dial = dial
         self._locate = locate
+        self._log = log
+        self._warnings: set[str] = set()
         self._discarding: dict[tuple[str, int], threading.Thread] = {}
 
     def writer(self, node: str, rank: int, generation: int, reserve_bytes: int) -> MirrorWriter:
@@ -73,7 +66,14 @@ class MirrorClient:
             generation: A generation in which this worker runs the rank. All earlier writers are fenced.
             reserve_bytes: The most that the mirror will hold. The agent refuses it if it cannot spare that much.
         """
-        request = MirrorOpen(rank=rank, mode="write", generation=generation, reserve_bytes=reserve_bytes)
+        request = MirrorOpen(
+            rank=rank,
+            mode="write",
+            generation=generation,
+            reserve_bytes=reserve_bytes,
+            pid=os.getpid(),
+            pid_scope=pid_scope() or None,
+        )
         discarding = self._discarding.pop((node, rank), None)
 
         def open_mirror(connection: BulkConnection) -> tuple[MirrorReply, dict[str, Entry]]:
@@ -81,7 +81,10 @@ class MirrorClient:
                 discarding.join()  # it would delete the new mirror
             return self._open(node, request, connection)
 
-        return MirrorWriter(node, open_mirror)
+        def join(connection: BulkConnection, address: str, writer_number: int) -> None:
+            self._open(node, MirrorJoin(rank=rank, writer=writer_number), connection, address)
+
+        return MirrorWriter(node, open_mirror, join, self._warn)
 
     def lookup(self, rank: int, generation: int | None, near: str = "") -> list[MirrorReader]:
         """Return the mirrors of `rank` on all reachable nodes. The caller closes them.
@@ -120,162 +123,24 @@ class MirrorClient:
         thread.start()
         self._discarding[node, rank] = thread
 
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._log(text)
+
     def _open(
-        self, node: str, request: MirrorOpen, connection: BulkConnection
+        self,
+        node: str,
+        request: MirrorOpen | MirrorJoin,
+        connection: BulkConnection,
+        address: str | None = None,
     ) -> tuple[MirrorReply, dict[str, Entry]]:
-        self._dial(node, connection.attach)
+        self._dial(node, connection.attach, address)
         connection.set_timeout(STALL_TIMEOUT_S)
         connection.send_message(request)
-        reply = _reply(connection)
+        reply = receive_reply(connection)
         entries = [connection.receive_message(MirrorEntry) for _ in range(reply.entries)]
         return reply, {one.key: one for one in entries if one.checksum == description_checksum(one)}
-
-
-class MirrorWriter:
-    """Sends changes to one mirror, in order, from a background thread. A writer that has failed stays failed.
-
-    Each change has a *ticket*, counted from 1. Ticket 0 stands for opening the mirror.
-
-    Attributes:
-        failure: "" while it works, "refused" if the agent lacks memory, and otherwise "unreachable".
-        reason: The cause of the failure.
-        entries: What the mirror holds after the last acknowledged change, oldest first. It is replaced, not modified.
-        held_bytes: The mirror's memory as measured by the agent, and `peak_bytes` its maximum.
-        sent_bytes: The size of all acknowledged entries, and `sending_s` the time that they took.
-    """
-
-    def __init__(self, node: str, open_mirror: _Open) -> None:
-        self.node = node
-        self.failure = self.reason = ""
-        self.entries: dict[str, Entry] = {}
-        self.held_bytes = self.peak_bytes = self.sent_bytes = 0
-        self.sending_s = 0.0
-        self._connection = BulkConnection()
-        self._changed = threading.Condition()
-        self._queue: deque[tuple[MirrorPut, Iterable[Buffer]]] = deque()
-        self._issued, self._acknowledged = 0, -1
-        self._thread = threading.Thread(
-            target=self._run, args=(open_mirror,), name="keepstep-mirror", daemon=True
-        )
-        self._thread.start()
-
-    def put(
-        self,
-        key: str,
-        parts: Iterable[Buffer],
-        *,
-        step: int,
-        meta: bytes = b"",
-        size_bytes: int | None = None,
-        drop: Iterable[str] = (),
-    ) -> int:
-        """Queue an entry without copying it, and return its ticket.
-
-        Once the entry is complete, it atomically replaces `key` and deletes the keys in `drop`.
-
-        Args:
-            parts: The entry's bytes. They must not change until the ticket is done or `close` has returned.
-                With `size_bytes`, they are iterated on the background thread, and each part is consumed before
-                the next one is requested.
-            step: The step that the entry leads to.
-            meta: Up to 1 MiB that is returned with every listing.
-        """
-        if size_bytes is None:
-            parts = list(parts)
-            size_bytes = sum(memoryview(part).nbytes for part in parts)
-        if len(key) > MAX_KEY_CHARS or len(meta) > MAX_META_BYTES:
-            self._fail("refused", f"the key or the {len(meta)} bytes of metadata of an entry are too long")
-        entry = MirrorEntry(key=key, size_bytes=size_bytes, step=step, meta=bytes(meta))
-        entry = replace(entry, checksum=description_checksum(entry))
-        return self._enqueue(MirrorPut(entry=entry, drop=tuple(drop)), parts)
-
-    def drop(self, keys: Iterable[str]) -> int:
-        """Queue the deletion of `keys`, and return its ticket."""
-        return self._enqueue(MirrorPut(entry=None, drop=tuple(keys)), ())
-
-    def done(self, ticket: int) -> bool:
-        """Return whether the change and all earlier ones were acknowledged."""
-        return self._acknowledged >= ticket
-
-    def wait(self, ticket: int, timeout_s: float, cancelled: Callable[[], bool] = lambda: False) -> bool:
-        """Wait until the ticket is done. Return False after a failure, the timeout or a cancellation."""
-        until_s = time.monotonic() + timeout_s
-        with self._changed:
-            while not self.done(ticket) and not self.failure and not cancelled():
-                if (left_s := until_s - time.monotonic()) <= 0:
-                    break
-                self._changed.wait(left_s)
-            return self.done(ticket)
-
-    def wake(self) -> None:
-        """Make `wait` call its `cancelled` again."""
-        with self._changed:
-            self._changed.notify_all()
-
-    def close(self) -> None:
-        """Abandon the queued changes. No entry whose parts are read after this call is ever stored."""
-        self._fail("unreachable", "the connection was closed")
-        if threading.current_thread() is not self._thread:
-            self._thread.join(_JOIN_TIMEOUT_S)
-
-    def _enqueue(self, request: MirrorPut, parts: Iterable[Buffer]) -> int:
-        with self._changed:
-            if len(self._queue) >= MAX_QUEUED:
-                self._fail("unreachable", f"{MAX_QUEUED} changes are waiting to be sent")
-            if not self.failure:
-                self._queue.append((request, parts))
-                self._changed.notify_all()
-            self._issued += 1
-            return self._issued
-
-    def _fail(self, failure: str, reason: str) -> None:
-        self._connection.abort()
-        with self._changed:
-            if not self.failure:
-                self.reason, self.failure = reason, failure
-            self._queue.clear()
-            self._changed.notify_all()
-
-    def _run(self, open_mirror: _Open) -> None:
-        try:
-            self._acknowledge(*open_mirror(self._connection))
-            scratch = memoryview(bytearray(GATHER_BYTES))
-            while self._send_next(scratch):
-                pass
-        except Exception as error:  # also from the caller's iterator: a mirror never stops training
-            refused = isinstance(error, MirrorError) and error.refused
-            self._fail("refused" if refused else "unreachable", str(error) or type(error).__name__)
-        finally:
-            self._connection.close()
-
-    def _send_next(self, scratch: memoryview) -> bool:
-        with self._changed:
-            self._changed.wait_for(lambda: self._queue or self.failure)
-            if self.failure:
-                return False
-            request, parts = self._queue.popleft()
-        entry, began_s = request.entry, time.monotonic()
-        self._connection.send_message(request)
-        if entry is not None:
-            send_body(self._connection, parts, entry.size_bytes, scratch)
-        del parts  # the caller may count on its tensors being freed once the ticket is done
-        reply = _reply(self._connection)
-        entries = dict(self.entries)
-        for key in request.drop:
-            entries.pop(key, None)
-        if entry is not None:
-            entries.pop(entry.key, None)
-            entries[entry.key] = entry
-            self.sent_bytes += entry.size_bytes
-            self.sending_s += time.monotonic() - began_s
-        self._acknowledge(reply, entries)
-        return True
-
-    def _acknowledge(self, reply: MirrorReply, entries: dict[str, Entry]) -> None:
-        with self._changed:
-            self.entries, self.held_bytes, self.peak_bytes = entries, reply.held_bytes, reply.peak_bytes
-            self._acknowledged += 1
-            self._changed.notify_all()
 
 
 class MirrorReader:
@@ -298,7 +163,7 @@ class MirrorReader:
         with self._reading:
             try:
                 self._connection.send_message(MirrorGet(key=key, serial=entry.serial))
-                _reply(self._connection)
+                receive_reply(self._connection)
                 intact = receive_body(self._connection, data)
             except _FAILURES as error:
                 self._connection.close()
@@ -319,10 +184,3 @@ def _buffer(size_bytes: int) -> memoryview:
     if size_bytes < GATHER_BYTES:
         return memoryview(bytearray(size_bytes))
     return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
-
-
-def _reply(connection: BulkConnection) -> MirrorReply:
-    reply = connection.receive_message(MirrorReply)
-    if reply.error:
-        raise MirrorError(reply.error, refused=reply.refused)
-    return reply

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard import Address
+from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named
 
 _LENGTH = struct.Struct("<I")
@@ -48,13 +49,18 @@ def placed(parts: Sequence[TensorPart], payload: Tensor) -> list[Tensor]:
 
 def pack(parts: Sequence[TensorPart], payload: Tensor) -> None:
     """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
-    pieces, padding = [], payload.new_empty(_ALIGNMENT)
+    torch.cat(payload_pieces(parts), out=payload)
+
+
+def payload_pieces(parts: Sequence[TensorPart]) -> list[Tensor]:
+    """Return uint8 views of parts on one device, with padding between them. Together they are the payload."""
+    pieces, padding = [], parts[0].values.new_empty(_ALIGNMENT, dtype=torch.uint8)
     for part in parts:
         if size := part.values.nbytes:
-            pieces.append(part.values.view(torch.uint8))
+            pieces.append(as_bytes(part.values))
         if size % _ALIGNMENT:
             pieces.append(padding[: -size % _ALIGNMENT])
-    torch.cat(pieces, out=payload)
+    return pieces
 
 
 def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[TensorPart]:

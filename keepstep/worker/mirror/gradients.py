@@ -24,7 +24,7 @@ from keepstep.worker.mirror.fingerprints import Checksums
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.scaling import find_factor, scaled
 from keepstep.worker.mirror.shard import Shard, plain
-from keepstep.worker.mirror.staging import can_keep_copies
+from keepstep.worker.mirror.staging import gains_from_early_copy
 from keepstep.worker.mirror.uplink import Uplink
 from keepstep.worker.tensors.device_budget import budget_of
 
@@ -133,9 +133,9 @@ class GradientLog:
                 continue
             present = {one: found for one in names if (found := self._ready[one].grad) is not None}
             parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
-            if not can_keep_copies(parts):
+            if not gains_from_early_copy(parts, shares_memory=self._uplink.shares_memory):
                 continue
-            key, payload = self._uplink.put_parts(parts)
+            key, payload = self._uplink.put_copy(parts)
             copies = zip(parts, placed(parts, payload), strict=True)
             self._sent[group] = _Sent(
                 key, [TensorPart(part.address, part.start, copy) for part, copy in copies]

@@ -45,9 +45,7 @@ class RebuildPlanLog:
     def send_bases(self, layout: ShardLayout, contents: ShardContents, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
-        keys = {
-            one: self._uplink.put_parts(list(layout.base_parts(one, contents)))[0] for one in sorted(groups)
-        }
+        keys = {one: self._uplink.put_parts(list(layout.base_parts(one, contents))) for one in sorted(groups)}
         self.working = self.working.rebased(keys)
 
     def send_state(self, state: bytes, digest: str) -> None:
@@ -74,7 +72,7 @@ class RebuildPlanLog:
         if missing and self._uplink.has_surplus(self._keys() | early):
             self.publish(early)
         for group, parts in missing.items():
-            logged[group] = self._uplink.put_parts(parts)[0], 1.0
+            logged[group] = self._uplink.put_parts(parts), 1.0
         update = LoggedUpdate(
             working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
         )

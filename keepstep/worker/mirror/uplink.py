@@ -13,11 +13,13 @@ from torch import Tensor
 
 from keepstep.core.text import size
 from keepstep.core.types import Lineage
+from keepstep.worker.mirror.bodies import Body, HostBody
 from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
 from keepstep.worker.mirror.delay import DelayMeter
 from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
-from keepstep.worker.mirror.staging import Staged, Stager
+from keepstep.worker.mirror.staging import Staged, Stager, in_place
+from keepstep.worker.mirror.writer import DATA_CONNECTIONS
 
 MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable
 FIRST_RETRY_S, LAST_RETRY_S = 0.5, 300.0
@@ -59,9 +61,16 @@ class Uplink:
         self._foreign: set[str] = set()  # inherited entries with "/" in their keys, which no index names
         self._ticket = 0
         self._sending: deque[tuple[int, Staged]] = deque()
+        self._in_place: deque[int] = deque()  # the tickets of entries that read the caller's tensors
+        self._in_place_wait_s = 0.0  # in this step
         self._indexes: deque[tuple[int, tuple[Lineage, ...]]] = deque()
         self._retry_at_s, self._retry_s, self._waits = 0.0, FIRST_RETRY_S, 0
         self._complete_at: int | None = None  # the ticket of the first index with this rank's own state
+
+    @property
+    def shares_memory(self) -> bool:
+        """Whether entries are written straight into the agent's memory."""
+        return self._writer is not None and self._writer.shares_memory
 
     def connect(self, reserve_bytes: Callable[[], int]) -> dict[str, Entry] | None:
         """Follow the assignment. If a mirror has just been opened, return the entries that it already has."""
@@ -88,14 +97,26 @@ class Uplink:
 
     def put_bytes(self, data: bytes) -> str:
         """Queue an entry, and return its key."""
-        return self._put([data], len(data))
+        return self._add(HostBody([data], len(data)))
 
-    def put_parts(self, parts: Sequence[TensorPart], *, key: str = "") -> tuple[str, Tensor]:
+    def put_parts(self, parts: Sequence[TensorPart], *, key: str | None = None) -> str:
+        """Queue the parts, and return their key. They must not change until `publish` or `close` has returned."""
+        if self._writer is not None and self._writer.failure:
+            return self._add(HostBody((), 0), key)  # nothing is stored any more, so keep no tensors
+        staged = in_place(parts) if self.shares_memory else None
+        if staged is None:
+            return self._add_staged(self._stager.stage(parts), key)
+        key = self._add_staged(staged, key)
+        self._in_place.append(self._ticket)
+        # Parts can be temporary copies of tensors that are not contiguous, so only a few may exist at once.
+        self._await_in_place(leave=DATA_CONNECTIONS)
+        return key
+
+    def put_copy(self, parts: Sequence[TensorPart]) -> tuple[str, Tensor]:
         """Queue a copy of the parts. Returns its key and its payload, which is valid until `end_step`."""
-        staged, payload = self._stager.stage(parts)
-        key = self._put(staged.chunks(), staged.size_bytes, key)
-        self._sending.append((self._ticket, staged))
-        return key, payload
+        staged = self._stager.stage(parts)
+        (payload,) = staged.sources
+        return self._add_staged(staged), payload
 
     def publish(self, index: bytes, lineages: Iterable[Lineage], keep: set[str], *, complete: bool) -> None:
         """Queue a new index, which deletes all entries but `keep`."""
@@ -107,6 +128,7 @@ class Uplink:
         self._indexes.append((self._ticket, tuple(lineages)))
         if complete and self._complete_at is None:
             self._complete_at = self._ticket
+        self._await_in_place(leave=0)
 
     def holds(self, key: str) -> bool:
         """Return whether an entry is stored or queued."""
@@ -131,7 +153,7 @@ class Uplink:
         writer = self._writer
         if writer is None or not self.is_open:
             return False
-        queued_bytes = sum(one.size_bytes for ticket, one in self._sending if not writer.done(ticket))
+        queued_bytes = self._queued_bytes(writer)
         catching_up = self.failure and (self._complete_at is None or not writer.done(self._complete_at))
         if catching_up and queued_bytes <= backlog_bytes and not writer.failure:
             return False
@@ -162,15 +184,22 @@ class Uplink:
         flushed = self.flush(backlog_bytes=backlog_bytes)
         now_s, writer = time.monotonic(), self._writer
         self._stager.trim()
+        in_place_wait_s, self._in_place_wait_s = self._in_place_wait_s, 0.0
+        counted_until_s = 0.0
         while self._sending and writer is not None and writer.done(self._sending[0][0]):
             staged = self._sending.popleft()[1]
             # Waiting for the step's own kernels is no delay.
             began_s = max(began_s, staged.device_busy_at_s)
-            self._device_wait_s += staged.device_wait_s
+            if staged.device_busy_at_s > counted_until_s:  # several connections wait at the same time
+                self._device_wait_s += min(staged.device_wait_s, staged.device_busy_at_s - counted_until_s)
+                counted_until_s = staged.device_busy_at_s
             self._stager.release(staged)
         if flushed and writer is not None:
             self.delay.add_step(
-                now_s, now_s - began_s, writer.sent_bytes, writer.sending_s - self._device_wait_s
+                now_s,
+                now_s - began_s + in_place_wait_s,
+                writer.sent_bytes,
+                writer.sending_s - self._device_wait_s,
             )
         return flushed
 
@@ -193,16 +222,37 @@ class Uplink:
         if writer is not None:
             writer.close()
         self._sending.clear()
+        self._in_place.clear()
         self._indexes.clear()
         self.delay.restart()
         self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
 
-    def _put(self, chunks: Iterable[bytes | memoryview], size_bytes: int, key: str = "") -> str:
+    def _add(self, body: Body, key: str | None = None) -> str:
         assert self._writer is not None
         key = key or next(self._keys)
-        self._ticket = self._writer.put(key, chunks, step=self.step, size_bytes=size_bytes)
+        self._ticket = self._writer.add(key, body, step=self.step)
         self._stored.add(key)
         return key
+
+    def _add_staged(self, staged: Staged, key: str | None = None) -> str:
+        key = self._add(staged, key)
+        self._sending.append((self._ticket, staged))
+        return key
+
+    def _queued_bytes(self, writer: MirrorWriter) -> int:
+        return sum(staged.size_bytes for ticket, staged in self._sending if not writer.done(ticket))
+
+    def _await_in_place(self, *, leave: int) -> None:
+        """Wait until at most `leave` entries read the caller's tensors. `flush` reports a failure."""
+        writer = self._writer
+        assert writer is not None
+        while len(self._in_place) > leave:
+            began_s = time.monotonic()
+            timeout_s = self._timeout_s + self._queued_bytes(writer) / MIN_BYTES_PER_S
+            if not writer.wait(self._in_place.popleft(), timeout_s):
+                self._in_place.clear()
+                writer.close(f"no acknowledgement within {timeout_s:.1f} s")
+            self._in_place_wait_s += time.monotonic() - began_s
 
     def _wait(self, ticket: int, timeout_s: float) -> bool:
         writer = self._writer

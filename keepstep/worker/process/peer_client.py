@@ -99,8 +99,14 @@ class PeerDirectory:
         )
         return dial(hello, identity.token, self._tls, on_socket, timeout_s)
 
-    def dial_mirror(self, node: str, on_socket: SocketCallback) -> socket.socket:
-        """Like `dial`, for the mirror listener of `node`, which may be this worker's own."""
+    def dial_mirror(self, node: str, on_socket: SocketCallback, rail: str | None = None) -> socket.socket:
+        """Like `dial`, for the mirror listener of `node`, which may be this worker's own.
+
+        Args:
+            rail: One of the listener's addresses, if they are known already.
+        """
+        if rail is not None:
+            return self.dial(PeerRoute(node, rail), "mirror", on_socket)
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(f"the address of {node} is unknown")

@@ -139,7 +139,7 @@ class Session:
             self.link.send,
         )
         self.mirrors = MirrorClient(
-            self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data
+            self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data, self.log
         )
         self.groups = self._make_groups()
         self.groups.on_failure = self._on_collective_failure

@@ -11,7 +11,8 @@ import functools
 import os
 import queue
 import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
@@ -20,6 +21,8 @@ from keepstep.worker.transfer.protocol import CHUNK_BYTES
 
 BUFFERS = 4
 _POLL_S = 0.00002
+_LONGEST_POLL_S = 0.001  # each poll takes the GIL from the training thread
+_STREAMED_BYTES = 4 << 20
 _CAPTURE_MODE_RELAXED = 2
 _READ_TIMEOUT_S = 4.0  # less than `StateServer.withdraw` waits for its readers
 _WRITE_TIMEOUT_S = 30.0
@@ -99,17 +102,65 @@ class DeviceBuffer:
             self._pool.copy(self.data[offset : offset + size], pinned[:size], deadline_s)
 
 
-def read_chunks(data: torch.Tensor) -> Iterator[memoryview]:
-    """Yield the bytes of a flat uint8 tensor that no kernel writes any more. Each chunk is valid until the next.
+def await_event(
+    event: torch.cuda.Event, timeout_s: float, cancelled: Callable[[], bool] = lambda: False
+) -> None:
+    """Poll an event. Raises RuntimeError if the device fails, after the timeout, or when cancelled."""
+    deadline_s = time.monotonic() + timeout_s
+    pause_s = _POLL_S
+    while not event.query():
+        if cancelled() or time.monotonic() > deadline_s:
+            raise RuntimeError("a copy on the GPU did not finish")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, _LONGEST_POLL_S)
 
-    Raises:
-        OSError: If the device fails or does not respond.
+
+class DeviceReader:
+    """Reads the concatenation of flat uint8 tensors that no kernel writes any more, once.
+
+    Their GPU must be the thread's current one. Methods raise RuntimeError if it fails or does not respond.
     """
-    pool = _pool(data.device)
-    with pool.acquire(_WRITE_TIMEOUT_S) as pinned:
-        for chunk in data.split(CHUNK_BYTES):
-            pool.copy(pinned[: len(chunk)], chunk, time.monotonic() + _WRITE_TIMEOUT_S)
-            yield memory_of(pinned)[: len(chunk)]
+
+    def __init__(self, sources: Iterable[torch.Tensor]) -> None:
+        self._sources = deque(sources)
+        self.device = self._sources[0].device
+        self.size_bytes = sum(len(source) for source in self._sources)
+        self._stream = _pool(self.device).stream
+
+    def read_into(self, views: Iterable[memoryview]) -> None:
+        """Fill pinned memory. All copies are queued before the first is awaited."""
+        for view in views:
+            self._start_copy(torch.frombuffer(view, dtype=torch.uint8))
+        await_event(self._stream.record_event(), _WRITE_TIMEOUT_S)
+
+    def chunks(self) -> Iterator[memoryview]:
+        """Yield the bytes. Each chunk is valid until the next, and the following ones are copied meanwhile."""
+        copying: deque[tuple[torch.Tensor, torch.cuda.Event]] = deque()
+        free: list[torch.Tensor] = []
+        left_bytes = self.size_bytes
+        while left_bytes or copying:
+            while left_bytes and len(copying) < BUFFERS:
+                size_bytes = min(left_bytes, _STREAMED_BYTES)
+                if not free:  # PyTorch caches pinned memory
+                    free.append(torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True))
+                buffer = free.pop()[:size_bytes]
+                self._start_copy(buffer)
+                copying.append((buffer, self._stream.record_event()))
+                left_bytes -= size_bytes
+            buffer, copied = copying.popleft()
+            await_event(copied, _WRITE_TIMEOUT_S)
+            yield memory_of(buffer)
+            free.append(buffer)
+
+    def _start_copy(self, target: torch.Tensor) -> None:
+        with torch.cuda.stream(self._stream):
+            while len(target):
+                source = self._sources.popleft()
+                count = min(len(source), len(target))
+                target[:count].copy_(source[:count], non_blocking=True)
+                target = target[count:]
+                if count < len(source):
+                    self._sources.appendleft(source[count:])
 
 
 Buffer = memoryview | DeviceBuffer

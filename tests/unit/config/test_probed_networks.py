@@ -91,3 +91,24 @@ def test_too_many_networks_are_refused(monkeypatch):
     for selection in (None, "10.0.0.0/8"):
         with pytest.raises(UsageError, match="select at most 2"):
             find(selection)
+
+
+@pytest.mark.parametrize(
+    ("selection", "data", "environ", "expected"),
+    [
+        (None, "eth0", {}, ["ib0", "ib1"]),
+        (None, "ib0", {"NCCL_IB_HCA": "^mlx5_1"}, ["ib0"]),
+        (None, "ib0", {"NCCL_IB_DISABLE": "1", "NCCL_SOCKET_IFNAME": "^docker"}, ["ib0", "ib1"]),
+        ("eth0", "eth0", {}, ["eth0"]),
+        ("10.2.0.0/16", "ib0", {}, ["ib0", "ib1"]),
+        (None, "eth1", {}, []),
+        (None, "lo", {}, []),
+    ],
+)
+def test_mirrors_use_the_jobs_fastest_networks(monkeypatch, tmp_path, selection, data, environ, expected):
+    monkeypatch.setattr(probed_networks, "INTERFACES", tmp_path)
+    for name, speed in {"eth0": 1000, "eth1": -1, "ib0": 400_000, "ib1": 400_000}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "speed").write_text(f"{speed}\n")
+    rails = probed_networks.mirror_rails(selection, ADDRESSES[data], environ)
+    assert list(rails) == [ADDRESSES[name] for name in expected]

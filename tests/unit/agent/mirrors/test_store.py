@@ -58,7 +58,7 @@ def test_reservation_is_not_filled_after_the_memory_has_gone(store, host):
     assert store.usage() == {0: (0, 0)}
 
 
-def test_idle_blocks_give_way_within_the_reservation(store):
+def test_free_memory_serves_entries_of_other_sizes(store):
     handle = writer(store, 0, 9 * MIB)
     put(store, handle, size_bytes=8 * MIB)
     store.commit(handle, None, ["key"])
@@ -70,10 +70,10 @@ def test_idle_blocks_give_way_within_the_reservation(store):
 def test_memory_of_an_entry_is_not_reused_during_its_download(store):
     handle = writer(store, 0)
     first = put(store, handle)
-    first.blocks[0][0] = 1
+    next(first.views())[0] = 1
     store.pin(store.open(0, 1, None), "key", first.entry.serial)
     for _ in range(3):
-        put(store, handle).blocks[0][0] = 2
+        next(put(store, handle).views())[0] = 2
     assert next(first.views())[0] == 1
 
 
@@ -112,3 +112,18 @@ def test_restart_drops_earlier_entries_even_if_it_is_announced_late(store):
     for late in (lambda: put(store, old), lambda: writer(store, 0)):
         with pytest.raises(RejectedError, match="restarted in generation 3"):
             late()
+
+
+def test_late_copy_of_an_entry_does_not_undo_its_deletion(store):
+    handle = writer(store, 0)
+    late = store.allocate(store.join(0, 0, handle.number), MirrorEntry(key="key", size_bytes=1, step=1))
+    store.commit(handle, None, ["key"], ticket=2)
+    with pytest.raises(RejectedError, match="another connection"):
+        store.commit(handle, late, (), ticket=1, ordered=False)
+
+
+def test_connection_of_an_earlier_writer_cannot_join(store):
+    earlier = writer(store, 0)
+    writer(store, 0)
+    with pytest.raises(RejectedError, match="no longer writes"):
+        store.join(0, 0, earlier.number)

@@ -18,7 +18,9 @@ WAIT_S = 30.0
 async def write(nodes, node, worker, generation=0):
     directory = PeerDirectory(SimpleNamespace(node="a", worker=worker, token=TOKEN))
     directory.note(nodes["a"].membership.newest)
-    writer = MirrorClient(directory.dial_mirror, lambda rank: None).writer(node, 1, generation, 1 << 20)
+    writer = MirrorClient(directory.dial_mirror, lambda rank: None, print).writer(
+        node, 1, generation, 1 << 20
+    )
     await asyncio.to_thread(writer.wait, writer.put("base", [b"state"], step=5), WAIT_S)
     return writer
 
@@ -31,6 +33,7 @@ def test_mirror_is_found_on_any_node_until_the_job_restarts(tmp_path):
     async def scenario(nodes):
         nodes.announce(0, 0, 1, mirrors={1: "c"})
         writers = [await write(nodes, node, 1) for node in ("a", "b")]
+        assert [writer.shares_memory for writer in writers] == [True, False]
         assert await holders(nodes["a"]) == await holders(nodes["c"]) == ["a", "b"]
         assert await holders(nodes["c"], rank=0) == [] and not nodes["c"].peers.mirrors.server.address
         store, idle = nodes["b"].peers.mirrors.store, SimpleNamespace(living=list, lost_since_s=None)

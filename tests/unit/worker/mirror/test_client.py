@@ -21,9 +21,14 @@ WAIT_S = 30.0
 MIB = 1 << 20
 
 
+@pytest.fixture(params=["test", "a"], ids=["remote", "local"])
+def own(request):
+    return request.param
+
+
 @pytest.fixture
-def nodes():
-    with mirror_nodes("a", "b") as made:
+def nodes(own):
+    with mirror_nodes("a", "b", own=own) as made:
         yield made
 
 
@@ -69,7 +74,7 @@ class PausedParts:
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
-def test_entries_of_any_layout_come_back_unchanged(tmp_path, secure):
+def test_entries_of_any_layout_come_back_unchanged(tmp_path, secure, own):
     rng = random.Random(0)
     tensor = torch.arange(2_500_001, dtype=torch.float32)
     entries = {
@@ -78,7 +83,9 @@ def test_entries_of_any_layout_come_back_unchanged(tmp_path, secure):
         "mixed": [b"abc", view(tensor), rng.randbytes(3 * MIB + 1), bytearray(rng.randbytes(200_001)), b"!"],
         "many": [rng.randbytes(rng.randrange(9000)) for _ in range(600)],
     }
-    with mirror_nodes("a", tls=Authority(tmp_path / "ca").issue("node") if secure else None) as nodes:
+    with mirror_nodes(
+        "a", own=own, tls=Authority(tmp_path / "ca").issue("node") if secure else None
+    ) as nodes:
         writer = nodes.client().writer("a", 1, 0, 0)
         tickets = [writer.put(key, parts, step=7, meta=key.encode()) for key, parts in entries.items()]
         assert writer.wait(tickets[-1], WAIT_S), writer.reason
@@ -104,7 +111,7 @@ def test_replaced_entries_reuse_their_memory(nodes, write):
 
 
 def test_entry_that_is_abandoned_halfway_changes_nothing(nodes, write, monkeypatch):
-    monkeypatch.setattr(client_module, "_JOIN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("keepstep.worker.mirror.writer._JOIN_TIMEOUT_S", 0.0)
     writer, parts = write(), PausedParts()
     assert put(writer, "base", b"old") and put(writer, "log", b"kept")
     ticket = writer.put("base", parts, step=2, size_bytes=parts.size_bytes, drop=["log"])
@@ -158,7 +165,7 @@ def test_corrupt_and_replaced_entries_are_never_returned(nodes, write):
     writer = write()
     assert all(put(writer, key, bytearray(5 * MIB), meta=b"lr") for key in ("data", "meta", "replaced"))
     values = nodes.stores["a"]._mirrors[1].values
-    values["data"].blocks[1][77] = 1
+    next(values["data"].views())[2 * MIB + 77] = 1
     object.__setattr__(values["meta"].entry, "meta", b"lR")
     (reader,) = nodes.client().lookup(1, None)
     assert list(reader.entries) == ["data", "replaced"]
@@ -191,7 +198,9 @@ def test_lost_and_silent_nodes_fail_the_writer(nodes, write, monkeypatch):
     monkeypatch.setattr(client_module, "STALL_TIMEOUT_S", 0.05)
     near, far = socket.socketpair()
     with far:
-        writer = MirrorClient(lambda node, on_socket: on_socket(near), lambda rank: None).writer("a", 1, 0, 0)
+        writer = MirrorClient(lambda node, on_socket, rail: on_socket(near), lambda rank: None, print).writer(
+            "a", 1, 0, 0
+        )
         assert not writer.wait(0, WAIT_S) and writer.reason == "no response for 0.05 s"
         writer.close()
 

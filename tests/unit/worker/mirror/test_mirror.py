@@ -121,15 +121,14 @@ def test_lost_mirror_does_not_stop_training_and_is_rebuilt(nodes, monkeypatch):
 
 
 def test_wait_for_a_stalled_mirror_is_bounded(nodes, monkeypatch):
-    def stalled(staged):
+    def stalled(staged, target):
         released.wait(60)
-        yield b""
 
     released = threading.Event()
     with unchecked(Rank(nodes)).start() as rank:
         rank.train(2).mirror.flush()
-        monkeypatch.setattr(Staged, "chunks", stalled)
-        monkeypatch.setattr("keepstep.worker.mirror.client._JOIN_TIMEOUT_S", 0.0)
+        monkeypatch.setattr(Staged, "write_to", stalled)
+        monkeypatch.setattr("keepstep.worker.mirror.writer._JOIN_TIMEOUT_S", 0.0)
         monkeypatch.setattr(rank.mirror._uplink, "_timeout_s", 0.01)
         try:
             assert not rank.train(1).covered

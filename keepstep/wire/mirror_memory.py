@@ -1,0 +1,87 @@
+"""The anonymous file in which an agent shares a mirror's memory with a writer on its own node.
+
+The file comes from memfd_create(2), so the size of /dev/shm does not limit it, and it ends with its last user.
+This module calls libc, because portable builds of Python lack `os.memfd_create`, and because `mmap.mmap` would
+keep one descriptor per mapping.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import resource
+import weakref
+
+from keepstep.wire.mirrors import MirrorFile
+
+WINDOW_BYTES = 64 << 20  # the unit of mapping and pinning; no extent crosses a multiple of it
+_MFD_CLOEXEC = 1
+_FALLOC_FL_KEEP_SIZE = 1
+_FALLOC_FL_PUNCH_HOLE = 2
+
+_Window = ctypes.c_ubyte * WINDOW_BYTES
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_long
+
+
+def create_file() -> int:
+    """Return the descriptor of a new, empty file. Raises OSError."""
+    if resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY:
+        raise OSError("the size of files is limited (ulimit -f)")
+    if not hasattr(_libc, "memfd_create"):
+        raise OSError("the C library has no memfd_create")
+    return _call("memfd_create", b"keepstep-mirror", _MFD_CLOEXEC)
+
+
+def describe_file(descriptor: int) -> MirrorFile:
+    """Return the argument of `open_file`."""
+    status = os.fstat(descriptor)
+    return MirrorFile(pid=os.getpid(), descriptor=descriptor, device=status.st_dev, inode=status.st_ino)
+
+
+def open_file(file: MirrorFile) -> int:
+    """Open the file of another process of the same user, and return its descriptor. Raises OSError."""
+    descriptor = _call("open", b"/proc/%d/fd/%d" % (file.pid, file.descriptor), os.O_RDWR | os.O_CLOEXEC)
+    status = os.fstat(descriptor)
+    if (status.st_dev, status.st_ino) != (file.device, file.inode):
+        os.close(descriptor)
+        raise OSError(f"process {file.pid} has closed the mirror's memory")
+    return descriptor
+
+
+def free_file(descriptor: int) -> None:
+    """Free a file's pages even if a writer still maps them, and close it."""
+    # Truncating the file would end that writer with SIGBUS.
+    mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE
+    _libc.fallocate(descriptor, mode, ctypes.c_long(0), ctypes.c_long(os.fstat(descriptor).st_size))
+    os.close(descriptor)
+
+
+def map_window(descriptor: int | None, index: int) -> memoryview:
+    """Map a window of the file, or private memory without one, until its last view is gone. Raises OSError."""
+    length = ctypes.c_size_t(WINDOW_BYTES)
+    if descriptor is None:
+        source = (mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, ctypes.c_long(0))
+    else:
+        source = (mmap.MAP_SHARED, descriptor, ctypes.c_long(index * WINDOW_BYTES))
+    address = _call("mmap", None, length, mmap.PROT_READ | mmap.PROT_WRITE, *source)
+    for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP, mmap.MADV_HUGEPAGE):
+        _libc.madvise(ctypes.c_void_p(address), length, advice)
+    window = _Window.from_address(address)
+    weakref.finalize(window, _unmap, address, os.getpid()).atexit = False
+    return memoryview(window).cast("B")
+
+
+def _unmap(address: int, owner_pid: int) -> None:
+    # A forked child does not inherit the mapping, and may have something else at its address.
+    if os.getpid() == owner_pid:
+        _libc.munmap(ctypes.c_void_p(address), ctypes.c_size_t(WINDOW_BYTES))
+
+
+def _call(name: str, *arguments: object) -> int:
+    result: int = getattr(_libc, name)(*arguments)
+    if result == -1:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{name}: {os.strerror(number)}")
+    return result
