@@ -73,6 +73,21 @@ def test_survivor_whose_mirror_was_on_the_lost_node_stashes_its_tensors(
     assert mirrors == ["node0", "node2"]  # its own agent, and then its new mirror
 
 
+@pytest.mark.parametrize("nodes", [1, 2], ids=["shared-memory", "several-connections"])
+def test_shards_with_large_entries_are_rebuilt(tmp_path: Path, nodes: int) -> None:
+    job = JobDescription(
+        "unreplicated.py",
+        ["fsdp", "6"],
+        ranks=nodes,
+        nodes=nodes,
+        options=MIRROR,
+        environment={"HIDDEN": str(17_001 * nodes)},
+    )
+    outcome = check(tmp_path, job, [Kill(4, ranks=(0,), at="updated")])
+    assert 0 in rebuilt_ranks(outcome)[0]
+    assert not any("uses TCP" in log.read_text() for log in outcome.folder.rglob("worker-*.stderr"))
+
+
 def restarted_before_the_vote(outcome: Outcome, worker: int) -> bool:
     logs = outcome.folder.rglob(f"worker-{worker}.stderr")
     return any("does not wait for the warm-up" in log.read_text() for log in logs)

@@ -25,6 +25,7 @@ dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
 rank, ranks = dist.get_rank(), dist.get_world_size()
 torch.manual_seed(0)
 hidden = 32 if LAYOUT == "pipeline" else 33  # FSDP pads the shards of an odd size
+hidden = int(os.environ.get("HIDDEN", hidden))
 blocks = [nn.Sequential(nn.Linear(WIDTH, hidden), nn.GELU(), nn.Linear(hidden, WIDTH)) for _ in range(3)]
 model = nn.Sequential(*blocks).to(DEVICE)
 
