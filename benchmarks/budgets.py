@@ -190,6 +190,7 @@ REQUIRED_FIGURES = {
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
         *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),
+        *("mirror_local_ratio", "mirror_remote_ratio"),
     ),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": (

@@ -7,7 +7,8 @@ background work has finished during the pause. All threads use SCHED_BATCH.
 Two more jobs, with a hot spare on a third node, lose workers and whole nodes at random points of a step. Every
 Keepstep job is compared with plain FSDP2: each rank's loss at each step, and its final shard.
 
-A last job, in transparent mode, counts what the mirrors of DeepSpeed's ZeRO-2 receive.
+A last job, in transparent mode, counts what the mirrors of DeepSpeed's ZeRO-2 receive. The rates of a large shard
+come from `support/mirror_rates.py`.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import ROOT, Options, schedule_equally, start, table, write_results
+from benchmarks.support.mirror_rates import mirror_rates
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import kill_to_next_new_step_s, recomputation
@@ -288,6 +290,7 @@ def main(options: Options) -> None:
                 folder / "zero", QUICK_ZERO_WIDTH if options.quick else ZERO_WIDTH
             ),
         }
+    figures |= mirror_rates(quick=options.quick)
     print(table(("figure", "value"), list(figures.items())))
     write_results(options, figures, {"choice": SEED})
 
