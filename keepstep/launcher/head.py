@@ -425,7 +425,7 @@ def slurm_backend(options: RunOptions, run_dir: RunDirectory, url: str, job: str
     )
 
 
-def _transparent_unsupported_reason(options: RunOptions) -> str:
+def _transparent_unsupported_reason(options: RunOptions) -> str | None:
     if not options.transparent:
         return "--no-transparent is set"
     if options.mode == "observe":
@@ -435,7 +435,7 @@ def _transparent_unsupported_reason(options: RunOptions) -> str:
             f"transparent mode needs a Python script, because a spare would repeat the side effects of "
             f"{options.script} (if it starts the ranks, omit --no-python; otherwise pass its Python script)"
         )
-    return ""
+    return None
 
 
 def _expected_mode(config: JobConfig) -> str:

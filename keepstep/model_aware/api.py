@@ -40,7 +40,7 @@ from keepstep.worker.process import devices, input_recorder, mode, output, prior
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.self_test import MODEL_AWARE_PART, NCCL_PART, why_self_test_fails
-from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, unavailable
+from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, why_unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.group_setup import group_setup
@@ -149,7 +149,7 @@ def _why_unprotected(backend: str | None) -> str | None:
         return "the job has restarted without protection"
     reason = why_self_test_fails(MODEL_AWARE_PART)
     if reason is None and "nccl" in (backend or ""):
-        return unavailable(NCCL) or why_self_test_fails(NCCL_PART)
+        return why_unavailable(NCCL) or why_self_test_fails(NCCL_PART)
     return reason
 
 

@@ -730,8 +730,8 @@ def why_build_is_unsupported() -> str | None:
 
 
 @functools.cache
-def self_test() -> str:
-    """Return why this interpreter's frames cannot be copied, or "" if they can."""
+def why_frames_cannot_be_copied() -> str | None:
+    """Return why this interpreter's frames cannot be copied, or None if they can."""
     if reason := why_build_is_unsupported():
         return reason
     for check in (
@@ -750,7 +750,7 @@ def self_test() -> str:
             return f"the self-test of this Python build has failed: {error!r}"
         if not passed:
             return f"this Python build has an unknown layout of {check.__name__.removeprefix('_check_')}"
-    return ""
+    return None
 
 
 # Each check compares addresses first, so that it follows no pointer of an unknown layout.

@@ -121,7 +121,7 @@ class _Hooks:
         return init_process_group
 
     def _start(self, options: dict[str, Any]) -> None:
-        if reason := _obstacle(options):
+        if reason := _unsupported_reason(options):
             self._declined = True
             checkpoint_start.abandon(f"transparent mode is unavailable: {reason}")
             launch.report_unavailable(reason)
@@ -242,8 +242,8 @@ def _select_gpu(optimizer: Optimizer) -> Callable[[], object]:
     return functools.partial(torch.cuda._maybe_exchange_device, torch.cuda._exchange_device(gpu.index))
 
 
-def _obstacle(options: dict[str, Any]) -> str:
-    """Return why a process group with these arguments cannot be protected, or an empty string."""
+def _unsupported_reason(options: dict[str, Any]) -> str | None:
+    """Return why a process group with these arguments cannot be protected, or None."""
     named = names_in(options.get("backend") or "gloo")
     if unsupported := named - SUPPORTED_BACKENDS:
         return f"Keepstep cannot reconnect the backend {unsupported.pop()}. Use gloo or nccl."
@@ -256,8 +256,8 @@ def _obstacle(options: dict[str, Any]) -> str:
         return "the world_size of init_process_group() differs from WORLD_SIZE."
     uses_nccl = nccl_name_among(named) if options.get("backend") else torch.cuda.is_available()
     if not uses_nccl:
-        return ""
-    return torch_internals.unavailable(torch_internals.NCCL) or _why_self_test_fails(NCCL_PART) or ""
+        return None
+    return torch_internals.why_unavailable(torch_internals.NCCL) or _why_self_test_fails(NCCL_PART)
 
 
 def _why_self_test_fails(part: SelfTestPart) -> str | None:
@@ -294,7 +294,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     if _hooks is not None or not dist.is_available():
         return
     missing = torch_internals.missing_required(also=torch_internals.TRANSPARENT)
-    if reason := torch_internals.explain(missing) if missing else cpython.self_test():
+    if reason := torch_internals.explain(missing) if missing else cpython.why_frames_cannot_be_copied():
         raise ProtectionError(reason)
     if failure := _why_self_test_fails(TRANSPARENT_PART):
         raise ProtectionError(failure)

@@ -2,4 +2,4 @@
 
 from keepstep.transparent import cpython
 
-cpython.self_test = lambda: "this interpreter's frames have an unknown layout"
+cpython.why_frames_cannot_be_copied = lambda: "this interpreter's frames have an unknown layout"

@@ -17,7 +17,7 @@ from pathlib import Path
 from keepstep.agent.tasks import tick
 from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
 from keepstep.agent.workers import procfs
-from keepstep.agent.workers.counters import phase_name, step_of, validation_error
+from keepstep.agent.workers.counters import phase_name, step_of, why_invalid
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.agent.workers.priorities import BackgroundPriorities
@@ -233,5 +233,5 @@ def sample_worker(worker: WorkerProcess, others_wait: bool, children_s: Mapping[
         # A rank at a breakpoint does not hang. The console says that it waits for input.
         others_wait=others_wait and not worker.waits_for_input(),
         children_cpu_s=children_s.get(pid),
-        violation=validation_error(segment),
+        violation=why_invalid(segment),
     )

@@ -30,9 +30,9 @@ def published_of(segment: WorkerSegment) -> int:
     return published if published <= MAX_STEPS else 0
 
 
-def validation_error(segment: WorkerSegment) -> str:
-    """Return why the counters are invalid, or "" if they are valid."""
+def why_invalid(segment: WorkerSegment) -> str | None:
+    """Return why the counters are invalid, or None if they are valid."""
     report = FailureReported(
         worker=segment.worker, generation=0, reason="", step=segment.step, published=segment.published
     )
-    return why_report_is_impossible(report, world_size=0, newest=None) or ""
+    return why_report_is_impossible(report, world_size=0, newest=None)

@@ -89,7 +89,7 @@ class Sample:
     phase_age_s: float = 0.0
     others_wait: bool = False
     children_cpu_s: float | None = None
-    violation: str = ""
+    violation: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

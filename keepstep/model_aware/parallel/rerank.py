@@ -25,7 +25,7 @@ from keepstep.model_aware.loaders.samplers import sharding_samplers
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.heap import tracked_objects
 
-_UNAVAILABLE = torch_internals.unavailable(torch_internals.RERANK)
+_UNAVAILABLE = torch_internals.why_unavailable(torch_internals.RERANK)
 if not _UNAVAILABLE:
     from torch.distributed.fsdp._fully_shard._fsdp_common import (
         DataParallelMeshInfo,

@@ -69,5 +69,5 @@ def _reset_fsdp(root: FSDPModule) -> None:
 def unsupported_reason() -> str | None:
     """Return why this PyTorch version cannot reset the script's wrappers, or None if it can."""
     if any(isinstance(module, FSDPModule) for module in with_wrappers()):
-        return torch_internals.unavailable(torch_internals.FSDP_RESET)
+        return torch_internals.why_unavailable(torch_internals.FSDP_RESET)
     return None

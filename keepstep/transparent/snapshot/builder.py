@@ -125,7 +125,7 @@ class Matching:
             key: reason
             for key, node in table.items()
             if (key not in self.partners or node.kind == "problem") and node.owning_global is None
-            if (reason := KINDS[node.kind].obstacle(node))
+            if (reason := KINDS[node.kind].why_not_buildable(node))
         }
 
 

@@ -280,7 +280,7 @@ def missing_required(*, also: str | None = None) -> list[Missing]:
     return [piece for piece in missing() if piece.purpose not in OPTIONAL_FEATURES or piece.purpose == also]
 
 
-def unavailable(feature: str) -> str | None:
+def why_unavailable(feature: str) -> str | None:
     """Return why one of OPTIONAL_FEATURES is disabled, or None if it works."""
     pieces = [piece for piece in missing() if piece.purpose == feature]
     return f"{OPTIONAL_FEATURES[feature]}: {explain(pieces)}" if pieces else None
@@ -288,7 +288,7 @@ def unavailable(feature: str) -> str | None:
 
 def supports_hot_spares() -> bool:
     """Return whether a spare can change its rank. Print a notice if it cannot."""
-    if reason := unavailable(RERANK):
+    if reason := why_unavailable(RERANK):
         sys.stderr.write(f"keepstep: {reason}\n")
     return reason is None
 

@@ -18,7 +18,7 @@ from tests.unit.transparent.snapshot.running import ENVIRONMENT, PYTHONS
 
 @pytest.mark.parametrize("python", PYTHONS)
 def test_self_test_passes_without_site_packages(python):
-    code = "from keepstep.transparent import cpython; raise SystemExit(cpython.self_test() or 0)"
+    code = "from keepstep.transparent import cpython; raise SystemExit(cpython.why_frames_cannot_be_copied() or 0)"
     done = subprocess.run(
         [python, "-S", "-c", code], env=os.environ | ENVIRONMENT, capture_output=True, timeout=60
     )
@@ -37,14 +37,14 @@ def test_unknown_builds_are_rejected_without_reading_memory(monkeypatch, owner, 
     with monkeypatch.context() as patch:
         patch.setattr(cpython, "_word", None)
         patch.setattr(owner, name, value)
-        found = cpython.self_test.__wrapped__()
+        found = cpython.why_frames_cannot_be_copied.__wrapped__()
     assert reason in found
 
 
 @pytest.mark.parametrize("offset", ["_ITEMS", "_TUPLE_ITEMS", "_SLOTS", "_DECODED"])
 def test_a_different_layout_is_noticed(monkeypatch, offset):
     monkeypatch.setattr(cpython, offset, getattr(cpython, offset) + 8)
-    assert "unknown layout" in cpython.self_test.__wrapped__()
+    assert "unknown layout" in cpython.why_frames_cannot_be_copied.__wrapped__()
 
 
 @pytest.mark.parametrize(

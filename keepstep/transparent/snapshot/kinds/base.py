@@ -193,9 +193,9 @@ class ObjectKind:
         """Return the children that `create` uses."""
         return node.children
 
-    def obstacle(self, node: HeapNode) -> str:
-        """Return why the node cannot be built without an object at the same path, or ""."""
-        return ""
+    def why_not_buildable(self, node: HeapNode) -> str | None:
+        """Return why the node cannot be built without an object at the same path, or None."""
+        return None
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         """Return the node's object. `existing` is this process's object to restore in place, or None."""

@@ -174,9 +174,9 @@ class Pooled(ObjectKind):
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def obstacle(self, node: HeapNode) -> str:
+    def why_not_buildable(self, node: HeapNode) -> str | None:
         if node.meta[3]:
-            return ""
+            return None
         return "this data is too large for a snapshot, and the script's start-up has not built the same"
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> ItemPool:
@@ -188,7 +188,7 @@ class Pooled(ObjectKind):
                 existing.checks = 0  # the captured process has made them
             return existing.detach(detached) if detached else existing
         if not digests:
-            raise ValueError(self.obstacle(node))
+            raise ValueError(self.why_not_buildable(node))
         pages = [restore.image.data[digest] for digest in digests]
         items = [item for page in pages for item in loads(page_data(page))]
         pool = ItemPool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)

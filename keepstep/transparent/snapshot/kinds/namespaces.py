@@ -175,11 +175,11 @@ class Classes(ObjectKind):
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def obstacle(self, node: HeapNode) -> str:
+    def why_not_buildable(self, node: HeapNode) -> str | None:
         module, qualname = node.meta
         importable = module not in sys.modules and "<locals>" not in qualname
         return (
-            ""
+            None
             if importable or find_class(module, qualname) is not None
             else f"class {node.name} is not yet defined"
         )

@@ -398,7 +398,7 @@ class Locals(ObjectKind):
             )
         return process_local(obj)
 
-    def obstacle(self, node: HeapNode) -> str:
+    def why_not_buildable(self, node: HeapNode) -> str | None:
         return f"this process has no {node.name} here, and cannot build one"
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
@@ -414,7 +414,7 @@ class Problems(ObjectKind):
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         raise UncopyableError(f"this {type_name(type(obj))} {self._reason}", self._fix)
 
-    def obstacle(self, node: HeapNode) -> str:
+    def why_not_buildable(self, node: HeapNode) -> str | None:
         return node.meta[0]
 
 
@@ -472,8 +472,8 @@ class Ruled(ObjectKind):
             omission=omission,
         )
 
-    def obstacle(self, node: HeapNode) -> str:
-        return Locals().obstacle(node) if node.meta else ""
+    def why_not_buildable(self, node: HeapNode) -> str | None:
+        return Locals().why_not_buildable(node) if node.meta else None
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         cls, state = restore.values(node.children)

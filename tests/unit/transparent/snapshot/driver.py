@@ -86,7 +86,7 @@ class Driver:
 
 
 def main():
-    assert cpython.self_test() == ""
+    assert cpython.why_frames_cannot_be_copied() is None
     catalog.declare()
     mode, script, folder = sys.argv[1:]
     driver = Driver(mode, folder)
