@@ -69,7 +69,7 @@ class JobConfig:
     default_restart_budget: bool = False
     expects_init: bool = True
     transparent: bool = False
-    not_transparent_because: str = ""
+    not_transparent_because: str | None = None
     require_protection: bool = False
     is_test: bool = False
     drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s
