@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from keepstep.config.addresses import is_loopback, own_address
@@ -19,23 +20,42 @@ from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.network.messages import MAX_NETWORKS, ProbedNetwork
 from keepstep.monitor.sources.rdma_ports import nccl_selects, port_of_interface
 
+# Hosts probe each other on networks of the same name. This one names the network that leads to the collector, and
+# any network that has neither a known interface nor a subnet to be named after.
+DEFAULT_NETWORK = ""
 DEVICES = Path("/dev")
 INTERFACES = Path("/sys/class/net")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _JobAddresses:
+    """This host's addresses that matter to a job.
+
+    Attributes:
+        candidates: Those to probe unless the user selects others. The first is on the default network.
+        used: Those that carry the job's data.
+    """
+
+    candidates: list[str]
+    used: list[str]
 
 
 def select_networks(selection: str) -> dict[str, str]:
     """Resolve --net-address to the networks' names by address. Raises UsageError.
 
-    A single network has no name, so each host may select it in its own way.
+    A single network is the default network, so each host may select it in its own way.
     """
-    interfaces = {entry.address: entry.name for entry in local_interfaces()}
+    interfaces = _interfaces_by_address()
     names = {}
     for selector in selection.split(","):
         address = own_address(selector, "--net-address")
-        if len(matches := select_interfaces(selector)) > 1:
+        matches = select_interfaces(selector)
+        if len(matches) > 1:
             names.update({entry.address: entry.name for entry in matches})
+        elif is_subnet(selector):
+            names[address] = selector
         else:
-            names[address] = selector if is_subnet(selector) else interfaces.get(address, "")
+            names[address] = interfaces.get(address, DEFAULT_NETWORK)
     if len(names) > MAX_NETWORKS:
         raise UsageError(
             f"--net-address {selection} selects {len(names)} networks: select at most {MAX_NETWORKS}"
@@ -44,7 +64,7 @@ def select_networks(selection: str) -> dict[str, str]:
         raise UsageError(
             f"--net-address {selection} has two addresses of one interface: keep one, or give subnets"
         )
-    return names if len(names) > 1 else dict.fromkeys(names, "")
+    return names if len(names) > 1 else dict.fromkeys(names, DEFAULT_NETWORK)
 
 
 def find_networks(
@@ -67,44 +87,95 @@ def find_networks(
     Raises:
         UsageError: If the selection is invalid, or there are too many networks.
     """
-    interfaces = {entry.address: entry.name for entry in local_interfaces()}
+    interfaces = _interfaces_by_address()
     nccl = nccl_settings(environ)
-    used = [data_address or control_address]
-    probed = list(used)
-    if not is_loopback(used[0]):  # otherwise nothing leaves this machine, and nor may probes
-        ports = {address: port_of_interface(interface) for address, interface in interfaces.items()}
-        rails = _rdma_addresses(interfaces, nccl)
-        if data_address is not None and not _can_use_rdma():
-            rails = []
-        used += _socket_addresses(environ, has_rdma=bool(rails))
-        probed = [address for address in (control_address, *used, *rails) if not is_loopback(address)]
-        used += [address for address in rails if ports[address].partition(" ")[0] not in unused_ports]
+    job = _job_addresses(control_address, data_address, interfaces, environ, unused_ports)
+    used_addresses = set(job.used)
     if selection is None:
-        by_interface: dict[str, str] = {}
-        for address in probed:
-            by_interface.setdefault(interfaces.get(address, ""), address)
-        names = {address: name if index else "" for index, (name, address) in enumerate(by_interface.items())}
-        if len(names) > MAX_NETWORKS:
-            raise UsageError(
-                f"this host has {len(names)} networks: select at most {MAX_NETWORKS} with --net-address"
-            )
+        names = _name_by_interface(job.candidates, interfaces)
     else:
         names = select_networks(selection)
-        if control_address in names and "" not in names.values():
-            names[control_address] = ""
-        # Nothing else says where the job trains, as with RDMA over a bond or a VLAN.
-        if data_address is None or set(used) == {control_address}:
-            used += names
-    used_interfaces = {interfaces.get(address, "") for address in used}
+        if control_address in names and DEFAULT_NETWORK not in names.values():
+            names[control_address] = DEFAULT_NETWORK
+        # RDMA over a bond or a VLAN is not detected. If the job seems to use only the collector's network,
+        # the selection is therefore the best evidence of where it trains.
+        if data_address is None or used_addresses == {control_address}:
+            used_addresses.update(names)
+    used_interfaces = {interfaces.get(address) for address in used_addresses}
     networks = {}
     for address, name in names.items():
-        interface = interfaces.get(address, "")
-        port, is_used = port_of_interface(interface), interface in used_interfaces
-        chosen_class = traffic_class
-        if chosen_class is None:
-            chosen_class = _nccl_traffic_class(nccl) if port != interface and nccl_selects(port, nccl) else 0
-        networks[address] = ProbedNetwork(name, interface, port, is_used, chosen_class if is_used else 0)
+        interface = interfaces.get(address)
+        is_used = interface in used_interfaces
+        probe_class = _probe_traffic_class(interface, traffic_class, nccl) if is_used else 0
+        network = ProbedNetwork(name=name, used=is_used, traffic_class=probe_class)
+        if interface is not None:
+            network = replace(network, interface=interface, port=port_of_interface(interface))
+        networks[address] = network
     return networks
+
+
+def _interfaces_by_address() -> dict[str, str]:
+    """Return the names of this host's interfaces. An address such as 127.0.0.2 is local, but is not listed."""
+    return {entry.address: entry.name for entry in local_interfaces()}
+
+
+def _job_addresses(
+    control_address: str,
+    data_address: str | None,
+    interfaces: Mapping[str, str],
+    environ: Mapping[str, str],
+    unused_ports: Collection[str],
+) -> _JobAddresses:
+    """Work out which addresses gloo and NCCL would choose. The arguments are those of `find_networks`."""
+    main_address = data_address or control_address
+    if is_loopback(main_address):
+        # The job sends nothing to other machines, so neither may its probes.
+        return _JobAddresses(candidates=[main_address], used=[main_address])
+    # A job without access to the RDMA devices falls back to sockets. Without a job, all rails are of interest.
+    includes_rails = data_address is None or _can_use_rdma()
+    rails = _rdma_addresses(interfaces, nccl_settings(environ)) if includes_rails else []
+    sockets = [main_address, *_socket_addresses(environ, has_rdma=bool(rails))]
+    used_rails = [address for address in rails if _port_name(interfaces[address]) not in unused_ports]
+    return _JobAddresses(
+        candidates=[address for address in (control_address, *sockets, *rails) if not is_loopback(address)],
+        used=[*sockets, *used_rails],
+    )
+
+
+def _name_by_interface(addresses: Sequence[str], interfaces: Mapping[str, str]) -> dict[str, str]:
+    """Return a network's name for the first address of each interface. Raises UsageError for too many."""
+    first_addresses: dict[str | None, str] = {}
+    for address in addresses:
+        first_addresses.setdefault(interfaces.get(address), address)
+    names = {address: interface or DEFAULT_NETWORK for interface, address in first_addresses.items()}
+    names[addresses[0]] = DEFAULT_NETWORK
+    if len(names) > MAX_NETWORKS:
+        raise UsageError(
+            f"this host has {len(names)} networks: select at most {MAX_NETWORKS} with --net-address"
+        )
+    return names
+
+
+def _probe_traffic_class(interface: str | None, configured: int | None, nccl: Mapping[str, str]) -> int:
+    """Return the class of the job's data, so that switches put the probes into the same queues."""
+    if configured is not None:
+        return configured
+    if interface is not None and _is_rdma_rail(interface, nccl):
+        return _nccl_traffic_class(nccl)
+    return 0
+
+
+def _port_name(interface: str) -> str:
+    """Return the name of an interface's RDMA port, such as "mlx5_0/1"."""
+    name, _, _guid = port_of_interface(interface).partition(" ")
+    return name
+
+
+def _is_rdma_rail(interface: str, nccl: Mapping[str, str]) -> bool:
+    """Return whether the interface belongs to an RDMA port that NCCL may use."""
+    port = port_of_interface(interface)
+    has_rdma_port = port != interface  # any other interface is its own port
+    return has_rdma_port and nccl_selects(port, nccl)
 
 
 def mirror_rails(
@@ -148,11 +219,7 @@ def _link_speed(interface: str) -> int:
 
 def _rdma_addresses(interfaces: Mapping[str, str], nccl: Mapping[str, str]) -> list[str]:
     """Return the addresses on the RDMA ports that NCCL may use. `interfaces` has the names by address."""
-    return [
-        address
-        for address, interface in interfaces.items()
-        if (port := port_of_interface(interface)) != interface and nccl_selects(port, nccl)
-    ]
+    return [address for address, interface in interfaces.items() if _is_rdma_rail(interface, nccl)]
 
 
 def _socket_addresses(environ: Mapping[str, str], *, has_rdma: bool) -> list[str]:
