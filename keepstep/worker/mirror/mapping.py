@@ -87,7 +87,8 @@ class MirrorMapping:
         if self._pinned:
             tolerate_graph_capture()
         for index, device in self._pinned.items():
-            if self.has_unfinished_copy or not _unregister(self._windows[index], device):
+            is_exiting = not threading.main_thread().is_alive()  # the CUDA runtime is about to be unloaded
+            if is_exiting or self.has_unfinished_copy or not _unregister(self._windows[index], device):
                 _never_unmapped.append(self._windows[index])
         self._windows.clear()
 

@@ -94,6 +94,7 @@ class MirrorWriter:
         self._join = join
         self._warn = warn
         self._mapping: MirrorMapping | None = None
+        self._stopped_reading = threading.Event()
         self._changed = threading.Condition()  # guards all that follows
         self._queue: deque[_Change] = deque()
         self._running: dict[int, _Change] = {}  # by ticket
@@ -171,7 +172,7 @@ class MirrorWriter:
         """Abandon the queued changes. No entry whose parts are read after this call is ever stored."""
         self._fail("unreachable", reason)
         if threading.current_thread() is not self._thread:
-            self._thread.join(_JOIN_TIMEOUT_S)
+            self._stopped_reading.wait(_JOIN_TIMEOUT_S)
 
     def _describe(self, key: str, size_bytes: int, step: int, meta: bytes = b"") -> MirrorEntry:
         if len(key) > MAX_KEY_CHARS or len(meta) > MAX_META_BYTES:
@@ -235,6 +236,7 @@ class MirrorWriter:
                 self._fail_with(error)
         for thread in self._data_threads:
             thread.join()  # their connections are aborted, and their waits for the GPU have deadlines
+        self._stopped_reading.set()
         if self._mapping is not None:
             self._mapping.close()
 
