@@ -282,7 +282,7 @@ def _warn_slow(state: JobState, event: MirrorChanged) -> None:
     """Log that steps wait for a mirror. One rank stands for all, since they wait for each other."""
     state.mirrors.logged_delay_percent = event.delay_percent
     if event.node == _node_of(state, event.rank):
-        target, fix = "its own agent", "Leave a CPU core free for the agent"
+        target, fix = "its own agent", "Leave a CPU core free for each rank's mirror"
     else:
         address = state.peer_directory.peers().get(event.node, "").rpartition(":")[0]
         target = f"{event.node} ({address})"
