@@ -165,3 +165,20 @@ def test_job_on_the_management_network_of_two_machines_says_what_it_lacks(tmp_pa
         job.until(lambda: re.search(slow, launcher.output), "the warning")
         assert "ignoring GLOO_SOCKET_IFNAME=ib9" in launcher.output
         assert "no controller failover, because that needs two machines besides" in launcher.output
+
+
+def test_large_mirror_stays_complete_when_its_second_rail_fails(tmp_path: Path) -> None:
+    one_rank = ("--nnodes", "1", "--bind", "mgmt0:29400")  # its mirror is the only traffic
+    with training(tmp_path, 2, *one_rank, environment=RAILS | {"WIDTH": "1024"}) as job:
+        (node,) = job.nodes_of_ranks()
+        (other,) = set(job.net.hosts) - {node}
+        job.until(lambda: other in str(job.status()["nodes"]), "the second node")
+        with while_training(job):
+            pass
+        sent = job.net.sent_bytes(node)
+        assert min(sent["rail0"], sent["rail1"]) > 10e6 > sent["mgmt0"], sent
+        job.net.rails[1].take_down(job.net.rails[1].downlink(other))
+        with while_training(job):
+            pass
+        assert "no mirror covers" not in job.launchers["node0"].output
+        assert not job.status()["mirrors"]["uncovered_ranks"]

@@ -1,6 +1,7 @@
 """A plain FSDP2 script: `plain_fsdp.py STEPS`. The file `permit` says for how many steps its data has arrived."""
 
 import hashlib
+import os
 import sys
 import time
 from pathlib import Path
@@ -11,7 +12,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-WIDTH = 256
+WIDTH = int(os.environ.get("WIDTH", "256"))
 
 dist.init_process_group("gloo")
 mesh = init_device_mesh("cpu", (dist.get_world_size(),))
