@@ -54,6 +54,7 @@ nav:
       - guides/verification.md
       - guides/spares.md
       - guides/sharded-models.md
+      - guides/sizing.md
       - guides/checkpoints.md
       - guides/resuming-with-changes.md
       - guides/trackers.md
