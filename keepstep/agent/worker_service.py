@@ -66,7 +66,7 @@ class WorkerService:
         if not worker.process.owns(pid):
             return f"process {pid} does not belong to worker {hello.worker}"
         if hello.role == "store":
-            return self._announcements.fenced(hello.worker)
+            return self._announcements.why_fenced(hello.worker)
         if hello.role == "control" and worker.link is not None and worker.link.pid != pid:
             return f"worker {hello.worker} is already connected"
         return None
@@ -136,7 +136,7 @@ class WorkerService:
             raise WireError(f"{type(message).__name__} of worker {worker}: {reason}")
         if isinstance(message, _RANK_STATE_MESSAGES) and not membership.may_report_for(worker, message.rank):
             own = membership.rank_of(worker)
-            if own is not None or membership.fenced(worker) is None:
+            if own is not None or membership.why_fenced(worker) is None:
                 actual = "no rank" if own is None else f"rank {own}"
                 raise WireError(f"worker {worker} runs {actual} but sent a message for rank {message.rank}")
 

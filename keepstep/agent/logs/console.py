@@ -393,7 +393,7 @@ class ConsoleRouter:
         if worker in generation.members:
             rank = generation.rank_of(worker)
             self._console.promoted(worker, rank, generation.number, fresh=generation.fresh)
-        elif self._announcements.fenced(worker) is not None:
+        elif self._announcements.why_fenced(worker) is not None:
             self._console.hide(worker)
 
     def hide(self, worker: int) -> None:

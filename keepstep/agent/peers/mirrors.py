@@ -39,7 +39,7 @@ class MirrorService:
     ) -> None:
         self.store = MirrorStore(limit_bytes=config.mirror_memory_bytes)
         self.server = MirrorServer(
-            self.store, config.node, config.token, config.peer_server_tls, announcements.fenced
+            self.store, config.node, config.token, config.peer_server_tls, announcements.why_fenced
         )
         self._config = config
         self._announcements = announcements

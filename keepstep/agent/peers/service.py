@@ -107,7 +107,7 @@ class PeerService:
     def announce(self, announce: Announce) -> None:
         """Apply a new generation and disconnect the workers that it fences."""
         self.backups.announce(self._announcements.fresh_since, self._published())
-        self._listener.abort(lambda hello: self._announcements.fenced(hello.worker) is not None)
+        self._listener.abort(lambda hello: self._announcements.why_fenced(hello.worker) is not None)
         self.replay_logs.announced()
         self.mirrors.announced()
 
@@ -146,7 +146,7 @@ class PeerService:
         """Return the reason to reject this peer, or None to accept it."""
         if hello.role == "agent":
             return None
-        return self._announcements.fenced(hello.worker)
+        return self._announcements.why_fenced(hello.worker)
 
     def handler_for(self, hello: PeerHello, send: Send) -> PeerHandler:
         """Create the session for an authenticated connection."""

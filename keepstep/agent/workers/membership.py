@@ -66,7 +66,7 @@ class AnnouncedMembership:
 
     def exit_expected(self, worker: int) -> bool:
         """Return whether a worker is expected to exit because it was released or fenced."""
-        return worker in self._released or self.fenced(worker) is not None
+        return worker in self._released or self.why_fenced(worker) is not None
 
     def standing_by(self, worker: int) -> bool:
         """Return whether a worker was made a spare and has not been promoted since."""
@@ -76,7 +76,7 @@ class AnnouncedMembership:
         """Return a worker's rank in the latest generation."""
         return None if self.newest is None else self.newest.generation.rank_of(worker)
 
-    def fenced(self, worker: int) -> str | None:
+    def why_fenced(self, worker: int) -> str | None:
         """Return why a worker is fenced, or None if it is not."""
         if self.newest is None or worker not in self._member_since:
             return None
@@ -87,7 +87,7 @@ class AnnouncedMembership:
 
     def announcement_for(self, worker: int) -> Announce | Fenced | None:
         """Return the latest announcement, Fenced for a fenced worker, or None before the first generation."""
-        reason = self.fenced(worker)
+        reason = self.why_fenced(worker)
         return self.newest if reason is None else Fenced(reason=reason)
 
     def missed_messages(self, worker: int) -> list[Announce | Fenced | StandBy | Release | SetProtected]:

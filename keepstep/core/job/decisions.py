@@ -31,8 +31,8 @@ from keepstep.core.job.protection.self_checks import (
     SCRIPT,
     count_lost_steps,
     end_unprotected,
-    explain_loss,
     why_check_fails,
+    why_not_recovered,
     why_unrecoverable,
 )
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
@@ -279,7 +279,7 @@ def _give_up(state: JobState, why: str, now_s: float) -> None:
     restarts = state.transparent or state.checkpoints.saved_step > 0
     if restarts and state.incident is not None and (may_restart_all(state, now_s) or smaller_size(state)):
         count_lost_steps(state)
-        _restart(state, "rollback", f"{state.incident.reason}; {explain_loss(state, why)}", now_s)
+        _restart(state, "rollback", f"{state.incident.reason}; {why_not_recovered(state, why)}", now_s)
     else:
         end_unprotected(state, why, now_s)
 
@@ -419,7 +419,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
         count_lost_steps(state)
-        _restart(state, "rollback", f"{reason}; {explain_loss(state, why)}", now_s)
+        _restart(state, "rollback", f"{reason}; {why_not_recovered(state, why)}", now_s)
 
 
 def _describe_unreachable(state: JobState) -> str:

@@ -107,7 +107,7 @@ def why_unrecoverable(state: JobState, gone: Sequence[int]) -> str | None:
     return found.reason
 
 
-def explain_loss(state: JobState, why: str) -> str:
+def why_not_recovered(state: JobState, why: str) -> str:
     """Return why a failure is not recovered. The open incident notes if that is despite protection."""
     if not protection(state).on and why != state.recovery.unrestorable:
         return f"protection is off ({why})"
@@ -119,7 +119,7 @@ def explain_loss(state: JobState, why: str) -> str:
 def end_unprotected(state: JobState, why: str, now_s: float) -> None:
     """End the job with the dead worker's exit code, as would happen without Keepstep."""
     death = state.incident.reason if state.incident is not None else "a worker was lost"
-    reason = f"{death}; {explain_loss(state, why)}"
+    reason = f"{death}; {why_not_recovered(state, why)}"
     count_lost_steps(state)
     state.close_incident(now_s, "unprotected")
     state.end(state.recovery.last_exit_code or 1, reason, now_s)

@@ -23,16 +23,16 @@ def test_removed_member_is_fenced() -> None:
     assert membership.announcement_for(1) == Fenced(
         reason="worker 1 is not a member of generation 1: reason 1"
     )
-    assert membership.fenced(9) is None
+    assert membership.why_fenced(9) is None
 
 
 def test_donor_is_not_fenced_until_it_retires() -> None:
     membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     membership.accept(announce(1, 0, 5, donors={1: 1}, planned=True))
-    assert membership.fenced(1) is None and membership.rank_of(1) == 1
+    assert membership.why_fenced(1) is None and membership.rank_of(1) == 1
     membership.accept(announce(2, 0, 5))
-    assert membership.fenced(1) is not None
+    assert membership.why_fenced(1) is not None
 
 
 def test_claimed_generation_is_trusted_only_if_it_was_missed() -> None:
@@ -67,7 +67,7 @@ def test_older_announcement_is_ignored_and_a_repeated_one_is_accepted() -> None:
     assert membership.accept(announce(4, 0, 1))
     assert not membership.accept(announce(3, 0, 2))
     assert membership.accept(announce(4, 0, 1))
-    assert membership.generation == 4 and membership.fenced(1) is None
+    assert membership.generation == 4 and membership.why_fenced(1) is None
 
 
 def test_rank_history_is_newest_first_and_reset_by_a_full_restart() -> None:
@@ -104,4 +104,8 @@ def test_state_round_trips_through_json() -> None:
     assert membership.certain and not read.certain  # saved state may be out of date
     read.certain = True
     assert vars(read) == vars(membership)
-    assert (read.fenced(1), read.rank_history(1), read.fresh_since) == (membership.fenced(1), [2, 1], 3)
+    assert (read.why_fenced(1), read.rank_history(1), read.fresh_since) == (
+        membership.why_fenced(1),
+        [2, 1],
+        3,
+    )
