@@ -61,7 +61,7 @@ class _Entry:
         stamp: Its kind and its result of `ObjectKind.stamps`, if it has one.
         token: Returns the object while it lives, if its description holds for that long.
         pins: Objects that are kept alive so that their addresses are not reused.
-        batchable_at: The capture from which it may join a batch. Each change doubles the wait.
+        batchable_at: The capture from which it may join a batch. Each change multiplies the wait.
     """
 
     __slots__ = (
