@@ -96,6 +96,15 @@ def test_zero_mirrors_what_it_reports_and_less_than_two_gradient_shards(tmp_path
     assert reported_step_bytes(outcome) == pytest.approx(traffic["step_bytes"], rel=0.02)
 
 
+@pytest.mark.parametrize("stage", [2, 3])
+def test_fused_adam_is_rebuilt_from_gradients(tmp_path, stage):
+    # The kernel is a stand-in, which the census takes for DeepSpeed's CPU kernel.
+    job = zero(stage, 12, environment={"FUSED_ADAM": "1"}, unverified="has native state")
+    outcome = check(tmp_path, job, [Kill(10)])
+    assert "the gradients and 1/6 of the state" in outcome.console, outcome.describe()
+    assert "inexact_reason" not in outcome.incidents[0], outcome.describe()
+
+
 def test_job_of_the_deepspeed_launcher_passes_drills_and_recovers(tmp_path):
     launcher = (
         "deepspeed --num_gpus 2 --hostfile hosts --no_ssh_check --master_addr 127.0.0.1 --master_port PORT"

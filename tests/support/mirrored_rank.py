@@ -86,6 +86,7 @@ class Rank:
         self.reports, self.history, self.promised, self.collectives = [], {}, [], 0
         self.lineage = Lineage()
         self.check_rebuilds = True
+        self.most_replayed = 0
         self._early = {}
         self._logged = False
         self.mirror = ShardMirror(
@@ -143,6 +144,19 @@ class Rank:
                 self._check_step()
         return self
 
+    def train_and_resume(self, steps, **parts):
+        """Like `train`, but check each step as transparent mode recovers: the rebuild stops before the update."""
+        self.check_rebuilds = False
+        for _ in range(steps):
+            assert self.train(1, **parts).mirror.flush(), self.mirror.coverage
+            other = self.successor()
+            rebuilt = other.restore(self.lineage, before_update=True)
+            assert state_of(other.shard()) == self._state_at_barrier
+            assert not rebuilt.verify(self.shard())
+            assert rebuilt.verify(other.shard())  # so the mirror has the checksums of the result
+            self.most_replayed = max(self.most_replayed, rebuilt.updates)
+        return self
+
     def successor(self):
         return Rank(
             self.nodes, *self.factories, rank=self.rank, generation=self.generation + 1, **self.options
@@ -175,6 +189,7 @@ class Rank:
             self.mirror.before_optimizer(optimizer)
             return
         self._logged = True
+        self._state_at_barrier = state_of(self.shard())
         self.covered = self.mirror.log_update(self.next_lineage, optimizer)
         if self.next_lineage in self.mirror.reachable:
             self.promised.append(self.lineage.step + 1)

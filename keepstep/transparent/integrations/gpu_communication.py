@@ -11,6 +11,7 @@ from typing import Any
 from keepstep.patching.declarations import Adapter, Integration, locate
 from keepstep.patching.patches import Patches
 from keepstep.transparent import library_limits
+from keepstep.transparent.integrations import fused_adam
 
 _REASON = "the script communicates through {name}, which a recovery cannot reconnect. Use NCCL's collectives instead."
 
@@ -71,13 +72,14 @@ INTEGRATIONS = (
         name="Transformer Engine",
         distributions=("transformer_engine",),
         tested=(),
-        purpose="Reports a job that uses its tensor-parallel overlap as unprotected.",
+        purpose="Mirrors its `FusedAdam` by gradients, and reports a job that uses its tensor-parallel overlap as unprotected.",
         adapters=(
             connection_watch(
                 "Transformer Engine's tensor-parallel overlap",
                 "transformer_engine.pytorch.module.base",
                 "initialize_ub",
             ),
+            fused_adam.TRANSFORMER_ENGINE_ADAPTER,
         ),
     ),
 )

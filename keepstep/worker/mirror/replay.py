@@ -18,6 +18,7 @@ from torch import Tensor, nn, optim
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from keepstep.worker.mirror.replay_rules import RULES, rule_for
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, custom_attributes, is_simple, local
 
 _ELEMENTWISE = (
@@ -30,7 +31,7 @@ _GLOBAL_HOOKS = ("_global_optimizer_pre_hooks", "_global_optimizer_post_hooks")
 
 def is_elementwise(optimizer: Optimizer) -> bool:
     """Return whether each element's update is known to be independent of all other elements."""
-    return type(optimizer) in _ELEMENTWISE
+    return type(optimizer) in _ELEMENTWISE or type(optimizer) in RULES
 
 
 def obstacle(shard: Shard, owner: str) -> str:
@@ -38,10 +39,14 @@ def obstacle(shard: Shard, owner: str) -> str:
     optimizer = shard.optimizers[owner]
     if owner in shard.flattened:
         return "has state in a tensor subclass"
-    if not is_elementwise(optimizer):
+    if type(optimizer) not in _ELEMENTWISE:
+        rule = rule_for(optimizer)
+        if reason := rule.why_unreplayable(optimizer):
+            return reason
+        stateless = rule.stand_in_attributes(optimizer)
         # A stand-in would share these objects with the optimizer, and could change them.
         for key, value in custom_attributes(optimizer).items():
-            if not is_simple(value):
+            if not is_simple(value) and key not in stateless:
                 return f"keeps a {type(value).__name__} in its attribute {key}"
         if not all(isinstance(key, Tensor) for key in optimizer.state):
             return "has state that belongs to no parameter"
@@ -92,7 +97,7 @@ def apply_update(
     attributes.update(vars(optimizer), **contents.attributes[owner])
     for key in ("step", *_SCALER_ATTRIBUTES):  # a scheduler replaces `step` with its own wrapper
         attributes.pop(key, None)
-    attributes.update(scaler)
+    attributes.update(scaler, **rule_for(optimizer).stand_in_attributes(optimizer))
     stand_in._optimizer_step_pre_hooks, stand_in._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
     stand_in.state = defaultdict(dict)
     for name, parameter in parameters.items():
@@ -100,7 +105,7 @@ def apply_update(
             stand_in.state[parameter] = state
     if not any("params" in group for group in groups):  # the optimizer still has the groups of that update
         groups = [
-            {**group, **logged, "params": names}
+            {**_unlogged(group), **logged, "params": names}
             for group, logged, names in zip(optimizer.param_groups, groups, shard.groups(owner), strict=True)
         ]
     stand_in.param_groups = [
@@ -118,6 +123,11 @@ def apply_update(
         if state := stand_in.state.get(parameter):
             contents.states[name].update(dict.fromkeys(sharing, state))
     contents.attributes[owner] = {k: v for k, v in custom_attributes(stand_in).items() if is_simple(v)}
+
+
+def _unlogged(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries that the log may lack. A number or tensor that it lacks was added later, like a step count."""
+    return {key: value for key, value in group.items() if not (is_simple(value) or type(value) is Tensor)}
 
 
 def _parameter(original: Tensor, values: Tensor, gradient: Tensor) -> Tensor:

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from tests.stacks.scripts import whole_state
+from tests.support.fused_adam import deepspeed_adam
 from tests.transparent.scripts.marks import mark
 
 STAGE, STEPS = map(int, sys.argv[1:])
@@ -43,7 +44,8 @@ config = {
         "sub_group_size": 1_000,
     },
 }
-engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(groups), config=config)
+optimizer = deepspeed_adam(groups) if "FUSED_ADAM" in os.environ else torch.optim.AdamW(groups)
+engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
 torch.manual_seed(rank)
 losses = []
 for step in range(1, 2 * STEPS + 1):

@@ -1,14 +1,17 @@
 """DeepSpeed: the native state of its CPU optimizer, its scratch buffers and the layout of its shards."""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
+from keepstep.transparent.integrations import fused_adam
 
 INTEGRATIONS = (
     Integration(
         name="DeepSpeed",
         distributions=("deepspeed",),
         tested=("0.20",),
-        purpose="Carries the state of its CPU optimizer, skips its scratch buffers, and names its shards for export.",
+        purpose="Carries the state of its CPU optimizer, mirrors its `FusedAdam` by gradients, skips its scratch "
+        "buffers, and names its shards for export.",
         adapters=(
+            fused_adam.DEEPSPEED_ADAPTER,
             Adapter(
                 module="deepspeed.ops.adam.cpu_adam",
                 targets=("DeepSpeedCPUAdam.__init__",),
