@@ -9,11 +9,12 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from keepstep.worker.mirror.host_copies import HostCopy
 from keepstep.worker.mirror.shard import Codec, ShardContents
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import device_checksums
@@ -36,21 +37,58 @@ class Checksums:
                 self._values[index] = zlib.crc32(host_memory(small.data_ptr(), size_bytes))
             else:
                 by_device.setdefault(tensor.device, []).append(index)
-        self._pending = [
-            (indices, device_checksums(map(transform or tensors.__getitem__, indices), len(indices), device))
+        self._indices = list(by_device.values())
+        self.copies = [
+            HostCopy(device_checksums(map(transform or tensors.__getitem__, indices), len(indices), device))
             for device, indices in by_device.items()
         ]
 
     def read(self) -> list[int]:
-        while self._pending:
-            indices, sums = self._pending.pop()
-            for index, value in zip(indices, sums.tolist(), strict=True):
+        for indices, sums in zip(self._indices, self.copies, strict=True):
+            for index, value in zip(indices, sums.read().tolist(), strict=True):
                 self._values[index] = value
         return self._values
 
 
+class _Subject(NamedTuple):
+    """The inputs of one fingerprint."""
+
+    name: str
+    facts: str  # the `repr` of all but the tensors' elements
+    tensors: slice  # their positions among all checksums
+
+
 class PendingFingerprints:
-    """Fingerprints of `names` and of the own state of `owners`, as of now; by default of all contents."""
+    """Fingerprints whose checksums may still be on a GPU. It keeps none of the tensors alive."""
+
+    def __init__(
+        self, subjects: list[_Subject], sums: list[int], positions: list[int], rest: Checksums
+    ) -> None:
+        """`rest` has the values that belong at these `positions` of `sums`."""
+        self._subjects = subjects
+        self._sums = sums
+        self._positions = positions
+        self._rest = rest
+        self._found: Fingerprints | None = None
+        self.copies = rest.copies
+
+    def read(self) -> Fingerprints:
+        if self._found is None:
+            sums = self._sums
+            for position, value in zip(self._positions, self._rest.read(), strict=True):
+                sums[position] = value
+            # Checkpoints store fingerprints, so this text must stay the same.
+            self._found = {
+                name: _hash(f"({facts}, {sums[tensors]})") for name, facts, tensors in self._subjects
+            }
+        return dict(self._found)
+
+
+class Fingerprinter:
+    """Takes fingerprints of `names` and of the own state of `owners`; by default of all contents.
+
+    It holds the addresses of tensors, so it must not be used after anything but their elements has changed.
+    """
 
     def __init__(
         self,
@@ -59,32 +97,47 @@ class PendingFingerprints:
         names: Iterable[str] | None = None,
         owners: Iterable[str] | None = None,
     ) -> None:
-        tensors: list[Tensor] = []
-        self._described: dict[str, tuple[list[Any], int, int]] = {}
+        self._tensors: list[Tensor] = []
+        self._subjects: list[_Subject] = []
         for name in contents.tensors if names is None else names:
-            first = len(tensors)
-            values: list[tuple[str, str, Any]] = [("", "", contents.tensors[name])]
-            for owner, state in sorted(contents.states[name].items()):
-                values += [(owner, key, state[key]) for key in sorted(state)]
-            # `ShardContents` has no subclasses of Tensor.
-            tensors += [value for _, _, value in values if type(value) is Tensor]
-            facts = [
-                (
-                    owner,
-                    key,
-                    *((value.dtype, value.numel()) if type(value) is Tensor else (codec.encode(value), 0)),
-                )
-                for owner, key, value in values
-            ]
-            self._described[name] = (facts, first, len(tensors))
+            self._add_parameter(name, contents, codec)
         for owner in contents.attributes if owners is None else owners:
             shared = codec.encode(contents.shared[owner]) if contents.shared[owner] else b""
-            self._described[own_name(owner)] = ([sorted(contents.attributes[owner].items()), shared], 0, 0)
-        self._checksums = Checksums(tensors)
+            facts = [sorted(contents.attributes[owner].items()), shared]
+            self._subjects.append(_Subject(own_name(owner), repr(facts), slice(0)))
+        self._memory: list[memoryview | bytes] = []  # of each tensor that a CRC reads in place
+        self._other_positions: list[int] = []
+        for position, tensor in enumerate(self._tensors):
+            if tensor.is_cpu and tensor.nbytes <= _SMALL_BYTES and tensor.is_contiguous():
+                self._memory.append(host_memory(tensor.data_ptr(), tensor.nbytes))
+            else:
+                self._memory.append(b"")
+                self._other_positions.append(position)
 
-    def read(self) -> Fingerprints:
-        sums = self._checksums.read()
-        return {name: _hash((facts, sums[a:b])) for name, (facts, a, b) in self._described.items()}
+    def _add_parameter(self, name: str, contents: ShardContents, codec: Codec) -> None:
+        first = len(self._tensors)
+        values: list[tuple[str, str, Any]] = [("", "", contents.tensors[name])]
+        for owner, state in sorted(contents.states[name].items()):
+            values += [(owner, key, state[key]) for key in sorted(state)]
+        facts: list[Any] = []
+        for owner, key, value in values:
+            if type(value) is Tensor:  # `ShardContents` has no subclasses of Tensor
+                self._tensors.append(value)
+                facts.append((owner, key, value.dtype, value.numel()))
+            else:
+                facts.append((owner, key, codec.encode(value), 0))
+        self._subjects.append(_Subject(name, repr(facts), slice(first, len(self._tensors))))
+
+    def take(self) -> PendingFingerprints:
+        """Checksum every byte as of now, without waiting for a GPU."""
+        rest = Checksums([self._tensors[position] for position in self._other_positions])
+        sums = list(map(zlib.crc32, self._memory))
+        return PendingFingerprints(self._subjects, sums, self._other_positions, rest)
+
+
+def fingerprints_of(contents: ShardContents, codec: Codec) -> Fingerprints:
+    """Return all fingerprints, as of now."""
+    return Fingerprinter(contents, codec).take().read()
 
 
 def own_name(owner: str) -> str:
@@ -98,13 +151,13 @@ def differences(expected: Mapping[str, str], found: Mapping[str, str]) -> list[s
 
 
 def digest(fingerprints: Mapping[str, str]) -> str:
-    return _hash(sorted(fingerprints.items()))
+    return _hash(repr(sorted(fingerprints.items())))
 
 
 def digest_of(contents: ShardContents, codec: Codec) -> str:
     """Return the digest of all fingerprints, as of now."""
-    return digest(PendingFingerprints(contents, codec).read())
+    return digest(fingerprints_of(contents, codec))
 
 
-def _hash(value: object) -> str:
-    return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()
+def _hash(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()

@@ -90,6 +90,10 @@ class GradientLog:
         self.remove_hooks()
         self._hooks = {}
 
+    def sent_keys(self) -> list[str]:
+        """Return the keys of what was sent in this step."""
+        return [sent.key for sent in self._sent.values()]
+
     def forget(self) -> None:
         """Forget what was sent in this step, because it went to another mirror."""
         self._sent = {}

@@ -34,7 +34,7 @@ class ShardLayout:
     """
 
     def __init__(self, shard: Shard, contents: ShardContents) -> None:
-        self._signature = _signature(shard, contents)
+        self.signature = signature_of(shard, contents)
         whole = {
             name
             for owner, names in shard.parameters.items()
@@ -59,9 +59,6 @@ class ShardLayout:
                 self._groups_of[piece.name].append(number)
         self.digest = hashlib.blake2b(repr(self.groups).encode(), digest_size=8).hexdigest()
 
-    def fits(self, shard: Shard, contents: ShardContents) -> bool:
-        return self._signature == _signature(shard, contents)
-
     def groups_of(self, names: Iterable[str]) -> set[int]:
         """Return the groups that hold pieces of these tensors. Other names are ignored."""
         return {group for name in names for group in self._groups_of.get(name, ())}
@@ -80,23 +77,26 @@ class ShardLayout:
         for piece in self.groups[group]:
             elements = contents.tensors[piece.name].numel()
             for address, tensor in contents.bulk(piece.name):
+                # `swap_tensors` refuses a tensor that has views, but those of `.data` do not count.
                 if tensor.numel() == elements:
-                    yield TensorPart(address, piece.start, flat(tensor)[piece.start : piece.stop])
+                    yield TensorPart(address, piece.start, flat(tensor.data)[piece.start : piece.stop])
                 elif piece.start == 0:
-                    yield TensorPart(address, 0, flat(tensor))
+                    yield TensorPart(address, 0, flat(tensor.data))
 
     def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[TensorPart]:
         """Return a group's share of `gradients`."""
-        return [
-            TensorPart(
-                (piece.name, "", ""), piece.start, flat(gradients[piece.name])[piece.start : piece.stop]
-            )
-            for piece in self.groups[group]
-            if piece.name in gradients
-        ]
+        parts = []
+        for piece in self.groups[group]:
+            if piece.name in gradients:
+                values = gradients[piece.name].ravel()
+                if values.numel() != piece.stop - piece.start:
+                    values = values[piece.start : piece.stop]
+                parts.append(TensorPart((piece.name, "", ""), piece.start, values))
+        return parts
 
 
-def _signature(shard: Shard, contents: ShardContents) -> tuple[object, ...]:
+def signature_of(shard: Shard, contents: ShardContents) -> tuple[object, ...]:
+    """Return a value that stays equal for as long as a layout fits the shard."""
     return (
         [(name, tensor.shape, tensor.dtype) for name, tensor in contents.tensors.items()],
         [(type(shard.optimizers[owner]), names) for owner, names in shard.parameters.items()],

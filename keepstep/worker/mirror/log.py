@@ -12,7 +12,7 @@ from keepstep.worker.mirror.attachments import send_attachments
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, encode_index
-from keepstep.worker.mirror.shard import ShardContents
+from keepstep.worker.mirror.survey import ShardSurvey
 from keepstep.worker.mirror.uplink import Uplink
 
 
@@ -42,10 +42,10 @@ class RebuildPlanLog:
     def withdraw(self, matches: Callable[[Lineage], bool]) -> None:
         self.offered = [one for one in self.offered if not matches(one.lineage)]
 
-    def send_bases(self, layout: ShardLayout, contents: ShardContents, groups: Iterable[int]) -> None:
+    def send_bases(self, layout: ShardLayout, survey: ShardSurvey, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
-        keys = {one: self._uplink.put_parts(list(layout.base_parts(one, contents))) for one in sorted(groups)}
+        keys = {group: self._uplink.put_parts(survey.base_parts(layout, group)) for group in sorted(groups)}
         self.working = self.working.rebased(keys)
 
     def send_state(self, state: bytes, digest: str) -> None:

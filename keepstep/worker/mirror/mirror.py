@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,20 +13,24 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
-from keepstep.worker.mirror import fingerprints, sizing, structure
+from keepstep.worker.mirror import fingerprints, sizing
 from keepstep.worker.mirror.attachments import AttachmentCost
 from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.mirror.gradients import GradientLog
+from keepstep.worker.mirror.host_copies import AfterCopies
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.log import RebuildPlanLog
-from keepstep.worker.mirror.observer import ReplayObserver, gradients_of
+from keepstep.worker.mirror.observer import ReplayObserver, StepCheck, gradients_of
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
+from keepstep.worker.mirror.structure import PendingDescription
+from keepstep.worker.mirror.survey import ShardSurvey, ShardSurveyor
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 from keepstep.worker.process import overhead
 
 ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s
+_DIGEST_WAIT_S = 5.0
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
 _ARGUMENTS = "is called with arguments"
 
@@ -48,7 +53,9 @@ class Coverage:
 class ShardMirror:
     """Writes a rank's mirror. Its methods never raise, and do nothing while no node is assigned.
 
-    The training thread calls `begin_step` between steps and `log_update` before each commit barrier.
+    The training thread calls `begin_step` between steps and `log_update` before each commit barrier. With
+    `resumes_script`, `begin_step` does not wait for a GPU. A thread then completes it under `_lock`, or else the
+    training thread's next call does.
 
     Args:
         shard: Returns what to mirror.
@@ -63,7 +70,6 @@ class ShardMirror:
     Attributes:
         inexact_reason: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
             may have made the same mistake, so its rebuilt state cannot be called exact.
-        digest: `fingerprints.digest_of` the shard at the last `begin_step`, or "" if it had no mirror then.
     """
 
     def __init__(
@@ -87,7 +93,13 @@ class ShardMirror:
         self._uplink = Uplink(client, timeout_s, cancelled)
         self._observer = ReplayObserver(codec, collectives)
         self.coverage = Coverage()
-        self.inexact_reason = self.digest = ""
+        self.inexact_reason = ""
+        self._digest = ""
+        # Only transparent mode holds the tensors between two updates anyway.
+        self._surveyor = ShardSurveyor(codec, reuses=resumes_script)
+        self._lock = threading.RLock()
+        self._late_check: AfterCopies | None = None
+        self._was_predicted = False  # whether the last step changed only what a replay repeats
         self._lineage: Lineage | None = None  # of the live state
         self._next: Lineage | None = None  # after the logged update
         self._extra = b""
@@ -101,7 +113,7 @@ class ShardMirror:
         self._is_wrapped = False  # whether the logged update is that of a wrapper's inner optimizers
         self._written: set[int] = set()  # groups that the script changed before the last logged update
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
-        self._deferred: set[int] = set()  # those that the last deferred update changes
+        self._deferred: set[int] = set()  # those that need a base before the next logged update
         self._estimate = sizing.Estimate(0, 0, 0)
         self._estimated_for: object = None
         self._attached = AttachmentCost()
@@ -125,6 +137,13 @@ class ShardMirror:
         return self._uplink.reachable()
 
     @property
+    def digest(self) -> str:
+        """`fingerprints.digest_of` the shard at the last `begin_step`, or "" if that is not known."""
+        if (late_check := self._late_check) is not None:
+            late_check.ended.wait(_DIGEST_WAIT_S)
+        return self._digest
+
+    @property
     def has_full_snapshots(self) -> bool:
         """Whether a step changes something that no replay repeats, and is reachable only once it has ended."""
         findings = self._observer.findings
@@ -139,6 +158,7 @@ class ShardMirror:
 
     def adopt(self, rebuilt: Rebuilt) -> None:
         """Continue where the rank's previous worker ended. Call after `rebuild`, before `begin_step`."""
+        self._finish_check()
         self._observer.findings, self._observer.prediction = rebuilt.findings, None
         self._uplink.obsolete.add(rebuilt.node)
         self._rebuilt, self._lineage, self._next = rebuilt, None, None
@@ -153,7 +173,9 @@ class ShardMirror:
         """
         if lineage == self._lineage:
             return
-        followed, self.digest = lineage == self._next, ""
+        self._finish_check()
+        followed = lineage == self._next
+        self._digest = ""
         self._lineage, self._next, self._extra, self.inexact_reason = lineage, None, extra, ""
         self._unhook()
         self._guarded(lambda: self._begin_step(followed=followed))
@@ -176,6 +198,7 @@ class ShardMirror:
             deferred: The optimizer runs only after `begin_step`. The logged update then changes nothing, and only
                 holds the gradients. Requires `resumes_script`.
         """
+        self._finish_check()
         self._next = None
         self._attached.note(attachments or {})
         self._unhook()
@@ -190,6 +213,7 @@ class ShardMirror:
 
     def note_arguments(self, optimizer: Optimizer) -> None:
         """Stop replaying an optimizer whose `step()` gets arguments, which the log does not hold."""
+        self._finish_check()
         if (owner := self._shard().owner_of(optimizer)) is not None:
             self._observer.findings.unreplayable[owner] = _ARGUMENTS
 
@@ -201,6 +225,7 @@ class ShardMirror:
 
     def flush(self) -> bool:
         """Wait, with a bound, until everything that was sent is acknowledged. Returns whether it is."""
+        self._finish_check()
         done = self._uplink.flush()
         self._report(flushed=done and bool(self.reachable))
         return done
@@ -216,26 +241,23 @@ class ShardMirror:
     @overhead.MIRROR
     def _begin_step(self, *, followed: bool) -> None:
         shard = self._shard()
-        contents, observer = shard.contents(), self._observer
-        has_just_ended = self._resumes_script and not self._is_wrapped
-        if has_just_ended and followed and observer.prediction is not None:
-            for owner in observer.prediction.begun:
-                observer.update_ended(owner)
-        wrong: list[str] | None = None
-        reason = ""
-        if followed and observer.was_applied():
-            wrong, reason = observer.step_ended(contents, unchanged=has_just_ended)
-            self._note_deviation(reason)
-        else:
-            observer.prediction = None
-            observer.changes(contents)
-        self.digest = fingerprints.digest(observer.expected)
-        layout = self._prepare(shard, contents)
-        if wrong and reason:
-            self._resent |= layout.groups_of(wrong)
-        self._update_estimate(shard, contents)
+        survey = self._surveyor.survey(shard)
+        check = self._end_update(survey, followed=followed)
+        description = survey.describe(shard)
+        layout = self._prepare(shard, survey)
+        late_check = check if check is not None and self._can_check_later(check, description) else None
+        wrong = [] if check is None or late_check is not None else self._conclude(check)
+        self._update_estimate(shard, survey)
         if (log := self._log) is not None:
-            self._advance(log, shard, contents, wrong)
+            applied = self._take_applied(log, was_applied=check is not None)
+            due = self._advance(log, applied, is_wrong=bool(wrong))
+            log.send_bases(layout, survey, due | layout.groups_of(wrong))
+            if late_check is None:
+                self._offer_step(log, applied, description, is_wrong=bool(wrong))
+            log.publish()
+            if late_check is not None:
+                work = functools.partial(self._check_late, late_check, log, applied, description)
+                self._late_check = AfterCopies([*late_check.copies, *description.copies], work, self._lock)
             if self.inexact_reason:
                 self._uplink.flush()  # until then, the mirror would rebuild a wrong state
         assert self._gradients is not None
@@ -243,22 +265,90 @@ class ShardMirror:
             self._gradients.watch(shard)
         self._report(flushed=False)
 
-    def _advance(
-        self, log: RebuildPlanLog, shard: Shard, contents: ShardContents, wrong: list[str] | None
+    def _end_update(self, survey: ShardSurvey, *, followed: bool) -> StepCheck | None:
+        """Return the check of the logged update, or None if that has not led to the current state."""
+        observer = self._observer
+        current = survey.fingerprinter.take()
+        has_just_ended = self._resumes_script and not self._is_wrapped
+        if has_just_ended and followed and observer.prediction is not None:
+            for owner in observer.prediction.begun:
+                observer.update_ended(owner, current)
+        if followed and observer.was_applied():
+            return observer.step_ended(current)
+        observer.prediction = None
+        observer.changes(current)
+        self._digest = fingerprints.digest(observer.expected)
+        return None
+
+    def _conclude(self, check: StepCheck) -> list[str]:
+        """Read the checksums, and return the names that a replay would get wrong."""
+        assert self._layout is not None
+        wrong, reason = self._observer.conclude(check)
+        self._note_deviation(reason)
+        self._digest = fingerprints.digest(self._observer.expected)
+        self._was_predicted = not wrong
+        if reason:
+            self._resent |= self._layout.groups_of(wrong)
+        return wrong
+
+    def _can_check_later(self, check: StepCheck, description: PendingDescription) -> bool:
+        """Return whether the check would wait for a GPU, although it is not expected to ask for any base.
+
+        Its result is not urgent if a replacement makes the update itself, since the mirror then promises none.
+        """
+        assert self._layout is not None
+        logged = None if self._log is None else self._log.pending
+        return (
+            self._resumes_script
+            and self._was_predicted
+            and not check.wrong
+            and logged is not None
+            and logged.layout == self._layout.digest
+            and description.is_immutable
+            and any(copy.is_on_gpu for copy in check.copies)
+        )
+
+    def _check_late(
+        self,
+        check: StepCheck,
+        log: RebuildPlanLog,
+        applied: RebuildPlan | None,
+        description: PendingDescription,
     ) -> None:
-        """Bring the mirror to the current step. `wrong` is None unless the logged update has led to it."""
+        """Complete `begin_step` on any thread. The script runs meanwhile, so its tensors must not be read."""
+        assert self._layout is not None
+        wrong = self._conclude(check)
+        self._deferred |= self._layout.groups_of(wrong)
+        if self._uplink.wanted is not None and self._uplink.is_open:
+            assert self._gradients is not None
+            self._offer_step(log, applied, description, is_wrong=bool(wrong))
+            # Backward may have sent gradients by now, which no plan names yet.
+            log.publish(self._gradients.sent_keys())
+
+    def _finish_check(self) -> None:
+        if self._late_check is not None:
+            self._guarded(self._late_check.finish)
+            self._late_check = None
+
+    def _take_applied(self, log: RebuildPlanLog, *, was_applied: bool) -> RebuildPlan | None:
+        """Return the plan that ends with the logged update, if that has led to the current state."""
+        applied, log.pending = log.pending, None
+        if applied is None or not was_applied:
+            return None
+        # Whatever else a wrapper has changed gets a new base.
+        return applied.with_last_update(replayable=True) if self._is_wrapped else applied
+
+    def _advance(self, log: RebuildPlanLog, applied: RebuildPlan | None, *, is_wrong: bool) -> set[int]:
+        """Bring the working plan to the current step. Returns the groups whose bases are due."""
         layout, lineage = self._layout, self._lineage
         assert layout is not None
         assert lineage is not None
-        applied, log.pending = log.pending, None
-        if applied is not None and self._is_wrapped:  # whatever else the wrapper has changed gets a new base
-            applied = applied.with_last_update(replayable=True)
-        log.working = applied if wrong is not None and applied and applied.layout == layout.digest else None
+        log.working = applied if applied is not None and applied.layout == layout.digest else None
         oldest = lineage.step - (not self._resumes_script)  # another rank's snapshot may still be on its way
         if log.working is not None and any(one.step >= oldest for one in self._uplink.reachable()):
             self._uplink.discard_obsolete()
         log.withdraw(lambda other: not (other == lineage or oldest <= other.step < lineage.step))
-        if wrong and not self._resumes_script:
+        if is_wrong and not self._resumes_script:
             log.withdraw(lambda other: other == lineage)
         due = self._start(log)
         assert log.working is not None
@@ -269,14 +359,24 @@ class ShardMirror:
             if (lineage.step - group) % period == 0
         }
         log.publish()  # makes room for the new bases
-        log.send_bases(layout, contents, due | layout.groups_of(wrong or ()))
-        self._send_state(log, shard, contents)
+        return due
+
+    def _offer_step(
+        self,
+        log: RebuildPlanLog,
+        applied: RebuildPlan | None,
+        description: PendingDescription,
+        *,
+        is_wrong: bool,
+    ) -> None:
+        """Send the current step's description and fingerprints, and add them to the next index."""
+        self._send_state(log, description)
+        assert log.working is not None
         if not self._resumes_script:
             log.offer(log.working)
-        elif applied is not None and wrong is not None:
-            applied = applied.with_last_update(replayable=False) if wrong else applied
+        elif applied is not None:
+            applied = applied.with_last_update(replayable=False) if is_wrong else applied
             log.offer(replace(applied, state=log.working.state, digest=log.working.digest))
-        log.publish()
 
     def _start(self, log: RebuildPlanLog) -> set[int]:
         """Make sure that there is a working rebuild plan. Returns the groups that it has no base for."""
@@ -300,9 +400,9 @@ class ShardMirror:
         log.working = RebuildPlan(lineage, layout.digest)
         return set(range(len(layout.groups)))
 
-    def _send_state(self, log: RebuildPlanLog, shard: Shard, contents: ShardContents) -> None:
+    def _send_state(self, log: RebuildPlanLog, description: PendingDescription) -> None:
         expected = self._observer.expected
-        state = (structure.describe(shard, contents), expected, self._extra)
+        state = (description.read(), expected, self._extra)
         log.send_state(self._codec.encode(state), fingerprints.digest(expected))
 
     def _note_deviation(self, reason: str) -> None:
@@ -323,9 +423,10 @@ class ShardMirror:
         deferred: bool,
     ) -> None:
         shard = self._shard()
-        contents, observer = shard.contents(), self._observer
-        changed = observer.changes(contents)
-        layout = self._prepare(shard, contents)
+        survey = self._surveyor.survey(shard)
+        observer = self._observer
+        changed = observer.changes(survey.fingerprinter.take())
+        layout = self._prepare(shard, survey)
         owner = None if optimizer is None else shard.owner_of(optimizer)
         members = shard.wrappers.get(owner or "", ())
         prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
@@ -339,9 +440,11 @@ class ShardMirror:
             if self._resumes_script:
                 self._resent |= stale & self._written
                 self._written = stale
-            if is_new or changed or stale:
-                log.send_bases(layout, contents, self._start(log) if is_new else stale)
-                self._send_state(log, shard, contents)
+            # Fingerprints do not show a state tensor's shape or device.
+            is_restructured = self._resumes_script and not survey.was_described
+            if is_new or changed or stale or is_restructured:
+                log.send_bases(layout, survey, self._start(log) if is_new else stale)
+                self._send_state(log, survey.describe(shard))
             if is_new and not self._resumes_script and log.working is not None:
                 log.offer(log.working)
             names = [name for names in prediction.gradients.values() for name in names]
@@ -372,7 +475,8 @@ class ShardMirror:
             for member in map(shard.optimizers.__getitem__, prediction.settings):
                 self._hook(member._optimizer_step_pre_hooks, self._before_inner_step)
         elif owner is not None and not deferred:
-            self._observe(shard, owner, contents, check=False)
+            self._observe(shard, owner, survey.contents, check=False)
+        self._surveyor.before_update()
         flushed = self._uplink.end_step(self._estimate.memory_bytes + self._attached.memory_bytes)
         self._report(flushed=flushed)
 
@@ -415,14 +519,14 @@ class ShardMirror:
 
     # ---- set-up and reports ---------------------------------------------------------------------
 
-    def _prepare(self, shard: Shard, contents: ShardContents) -> ShardLayout:
+    def _prepare(self, shard: Shard, survey: ShardSurvey) -> ShardLayout:
         """Follow changes of the shard's tensors and of the assignment."""
-        if self._layout is None or not self._layout.fits(shard, contents):
+        if self._layout is None or self._layout.signature != survey.signature:
             if self._gradients is not None:
                 self._gradients.close()
-            self._layout, self._resent, self._deferred = ShardLayout(shard, contents), set(), set()
+            self._layout, self._resent, self._deferred = ShardLayout(shard, survey.contents), set(), set()
             self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
-            self._update_estimate(shard, contents)
+            self._update_estimate(shard, survey)
         assert self._lineage is not None
         assert self._gradients is not None
         self._uplink.step = self._lineage.step
@@ -436,10 +540,10 @@ class ShardMirror:
             self._log = None
         return self._layout
 
-    def _update_estimate(self, shard: Shard, contents: ShardContents) -> None:
+    def _update_estimate(self, shard: Shard, survey: ShardSurvey) -> None:
         layout, unreplayable = self._layout, self._observer.findings.unreplayable
         assert layout is not None
-        sizes = {name: contents.nbytes(name) for name in contents.tensors}
+        contents, sizes = survey.contents, survey.sizes
         if (
             inputs := (layout, sum(sizes.values()), len(self._resent), len(unreplayable))
         ) == self._estimated_for:
@@ -491,7 +595,7 @@ class ShardMirror:
             self._stop()
             return
         try:
-            with torch.no_grad():
+            with self._lock, torch.no_grad():
                 work()
         except (MemoryError, torch.OutOfMemoryError):
             self._stop()
@@ -507,6 +611,11 @@ class ShardMirror:
 
     def _stop(self) -> None:
         """Close the connection and forget the log. Hooks stay until `_unhook`: this may run inside of one."""
+        with self._lock:
+            if self._late_check is not None:
+                self._late_check.cancel()
+                self._late_check = None
+        self._surveyor.release()
         if self._layout is None and not self._uplink.node:
             return
         if self._gradients is not None:

@@ -16,12 +16,55 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.worker.mirror import replay, trial
-from keepstep.worker.mirror.fingerprints import Checksums, Fingerprints, PendingFingerprints, differences
+from keepstep.worker.mirror.fingerprints import (
+    Checksums,
+    Fingerprinter,
+    Fingerprints,
+    PendingFingerprints,
+    differences,
+    own_name,
+)
+from keepstep.worker.mirror.host_copies import HostCopy
 from keepstep.worker.mirror.rebuild_plans import Findings
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
 
 EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state
 TRIAL_INTERVAL = 64  # later updates between trials
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateResult:
+    """The fingerprints right after an update. Only those of `names` are its result."""
+
+    fingerprints: PendingFingerprints
+    names: list[str]
+
+    def read(self) -> Fingerprints:
+        found = self.fingerprints.read()
+        return {name: found[name] for name in self.names}
+
+
+@dataclass(frozen=True, slots=True)
+class StepCheck:
+    """The comparison that remains after a step. It refers to no tensor and no optimizer of the script.
+
+    Attributes:
+        current: Of the whole shard at the step's end.
+        wrong: The names that a replay is already known to get wrong, for the `reasons`.
+    """
+
+    results: list[UpdateResult]
+    current: PendingFingerprints
+    wrong: list[str]
+    reasons: list[str]
+
+    @property
+    def copies(self) -> list[HostCopy]:
+        """All that the comparison needs from the devices."""
+        return [
+            *self.current.copies,
+            *(copy for result in self.results for copy in result.fingerprints.copies),
+        ]
 
 
 @dataclass(slots=True)
@@ -34,7 +77,7 @@ class Prediction:
     complete: bool  # whether these are all the optimizers that are expected to step
     inputs: dict[str, Checksums] = field(default_factory=dict)  # of each optimizer's gradients
     begun: list[str] = field(default_factory=list)
-    results: dict[str, PendingFingerprints] = field(default_factory=dict)
+    results: dict[str, UpdateResult] = field(default_factory=dict)
     trials: dict[str, trial.ReplayTrial] = field(default_factory=dict)
     deviations: dict[str, str] = field(default_factory=dict)  # by optimizer
     collectives: int = 0  # when the latest update began
@@ -52,9 +95,9 @@ class ReplayObserver:
         self._updates: Counter[str] = Counter()
         self._tried: Counter[str] = Counter()  # parameters, so that trials rotate through them
 
-    def changes(self, contents: ShardContents) -> list[str]:
+    def changes(self, current: PendingFingerprints) -> list[str]:
         """Return what differs from the expected state, and expect the current state from now on."""
-        found = PendingFingerprints(contents, self._codec).read()
+        found = current.read()
         changed, self.expected = differences(self.expected, found), found
         return changed
 
@@ -105,15 +148,17 @@ class ReplayObserver:
         elif owner not in prediction.trials:
             self._prepare_trial(owner, contents)
 
-    def update_ended(self, owner: str) -> None:
-        """Note the result of an update, without waiting for the device."""
+    def update_ended(self, owner: str, current: PendingFingerprints | None = None) -> None:
+        """Note the result of an update, without waiting for the device. `current` spares taking its fingerprints."""
         prediction = self.prediction
         if prediction is None or owner not in prediction.settings or owner not in prediction.begun:
             return
         if self._collectives() != prediction.collectives:
             self.findings.unreplayable[owner] = prediction.deviations[owner] = "communicates in its update"
-        contents, names = prediction.shard.contents(), prediction.gradients[owner]
-        prediction.results[owner] = PendingFingerprints(contents, self._codec, names, [owner])
+        names = prediction.gradients[owner]
+        if current is None:
+            current = Fingerprinter(prediction.shard.contents(), self._codec, names, [owner]).take()
+        prediction.results[owner] = UpdateResult(current, [*names, own_name(owner)])
 
     def was_applied(self) -> bool:
         """Return whether the predicted update has run, unlike when the state was copied from elsewhere."""
@@ -123,12 +168,8 @@ class ReplayObserver:
             owner in prediction.results for owner in prediction.begun[:1] if owner in prediction.settings
         )
 
-    def step_ended(self, contents: ShardContents, *, unchanged: bool) -> tuple[list[str], str]:
-        """Check the prediction. Returns what a replay would get wrong, and why.
-
-        Args:
-            unchanged: Nothing has run since the last `update_ended`.
-        """
+    def step_ended(self, current: PendingFingerprints) -> StepCheck:
+        """Check the prediction, but for the fingerprints. Only a trial waits for the device. Call `conclude` next."""
         prediction, self.prediction = self.prediction, None
         assert prediction is not None
         guessed = bool(prediction.begun) and prediction.begun[0] not in self.findings.followers
@@ -139,20 +180,21 @@ class ReplayObserver:
             if owner not in prediction.results or in_order != list(prediction.results):
                 learned = guessed and owner not in prediction.begun
                 prediction.deviations.setdefault(owner, "" if learned else "does not step in a fixed order")
-        for owner, pending in prediction.results.items():
-            self.expected.update(result := pending.read())
+        for owner, result in prediction.results.items():
             self._updates[owner] += 1
             if owner in prediction.trials and owner not in prediction.deviations:
-                self._judge(owner, prediction.trials[owner].failure(result, self._codec), prediction)
+                self._judge(owner, prediction.trials[owner].failure(result.read(), self._codec), prediction)
         wrong = [name for owner in prediction.deviations for name in prediction.gradients[owner]]
         reasons = [f"{owner} {reason}" for owner, reason in prediction.deviations.items() if reason]
-        covered = {name for names in prediction.gradients.values() for name in names}
-        if unchanged and prediction.results and covered == contents.tensors.keys():
-            changed = []
-        else:
-            changed = self.changes(contents)
-        reasons += [f"{name} changes outside of a replayable update" for name in changed[:1]]
-        return wrong + changed, next(iter(reasons), "")
+        return StepCheck(list(prediction.results.values()), current, wrong, reasons)
+
+    def conclude(self, check: StepCheck) -> tuple[list[str], str]:
+        """Return what a replay of the step would get wrong, and why."""
+        for result in check.results:
+            self.expected.update(result.read())
+        changed = self.changes(check.current)
+        reasons = check.reasons + [f"{name} changes outside of a replayable update" for name in changed[:1]]
+        return check.wrong + changed, next(iter(reasons), "")
 
     def _judge(self, owner: str, failure: str, prediction: Prediction) -> None:
         if failure:
@@ -180,7 +222,7 @@ class ReplayObserver:
         shard, names = prediction.shard, prediction.gradients[owner]
         if _with_gradients(shard, owner) != names or replay.obstacle(shard, owner):
             return False
-        state = PendingFingerprints(contents, self._codec, names, [owner])
+        state = Fingerprinter(contents, self._codec, names, [owner]).take()
         gradients = self._gradient_checksums(owner)
         expected = dict(self.expected)
         for earlier in prediction.results.values():

@@ -16,7 +16,7 @@ from keepstep.errors import KeepstepError
 from keepstep.worker.mirror import entries, fingerprints, structure
 from keepstep.worker.mirror.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.entries import TensorPart
-from keepstep.worker.mirror.fingerprints import Fingerprints, PendingFingerprints
+from keepstep.worker.mirror.fingerprints import Fingerprints, fingerprints_of
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
 from keepstep.worker.mirror.replay import apply_update
 from keepstep.worker.mirror.scaling import scaled
@@ -181,7 +181,7 @@ class _Replay:
         elif last is not None:
             if unverified := [owner for owner in self._apply(last) if owner not in findings.verified]:
                 inexact = f"no replay of {unverified[0]} had been verified yet"
-            digest = fingerprints.digest(PendingFingerprints(contents, self._codec).read())
+            digest = fingerprints.digest(fingerprints_of(contents, self._codec))
         structure.install(self._shard, contents, described)
         codec = self._codec
 
@@ -264,5 +264,5 @@ def _write(tensor: Tensor, start: int, values: Tensor) -> None:
 
 def _mismatch(contents: ShardContents, expected: Fingerprints, codec: Codec) -> str:
     """Return a name whose fingerprint is not the expected one, or ""."""
-    found = PendingFingerprints(contents, codec).read()
+    found = fingerprints_of(contents, codec)
     return next(iter(fingerprints.differences(found, expected)), "")

@@ -19,7 +19,15 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.worker.mirror.replay_rules import RULES, rule_for
-from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, custom_attributes, is_simple, local
+from keepstep.worker.mirror.shard import (
+    Codec,
+    Shard,
+    ShardContents,
+    custom_attributes,
+    is_simple,
+    local,
+    simple_attributes,
+)
 
 _ELEMENTWISE = (
     *(optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam),
@@ -122,7 +130,7 @@ def apply_update(
             contents.tensors[name].copy_(parameter.detach())
         if state := stand_in.state.get(parameter):
             contents.states[name].update(dict.fromkeys(sharing, state))
-    contents.attributes[owner] = {k: v for k, v in custom_attributes(stand_in).items() if is_simple(v)}
+    contents.attributes[owner] = simple_attributes(stand_in)
 
 
 def _unlogged(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -128,8 +128,7 @@ class Shard:
         tensors = {name: plain(tensor, name) for name, tensor in self.tensors.items()}
         found = ShardContents(tensors, {name: {} for name in tensors}, {}, {})
         for owner, optimizer in self.optimizers.items():
-            own = custom_attributes(optimizer)
-            found.attributes[owner] = {key: value for key, value in own.items() if is_simple(value)}
+            found.attributes[owner] = simple_attributes(optimizer)
             found.shared[owner] = {}
             for parameter, state in optimizer.state.items():
                 if not isinstance(parameter, Tensor):
@@ -204,6 +203,11 @@ def custom_attributes(optimizer: Optimizer) -> dict[str, Any]:
         for key, value in vars(optimizer).items()
         if key not in _STANDARD_ATTRIBUTES and not (key.startswith("_optimizer_") and key.endswith("_hooks"))
     }
+
+
+def simple_attributes(optimizer: Optimizer) -> dict[str, Any]:
+    """Return those of the custom attributes that a mirror holds."""
+    return {key: value for key, value in custom_attributes(optimizer).items() if is_simple(value)}
 
 
 def _memory(tensor: Tensor) -> tuple[Any, ...]:

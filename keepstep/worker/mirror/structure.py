@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -11,46 +12,89 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
-from keepstep.worker.mirror.shard import Address, Shard, ShardContents, is_bulk, local
+from keepstep.worker.mirror.host_copies import HostCopy
+from keepstep.worker.mirror.shard import Address, Shard, ShardContents, is_bulk, is_simple, local
 from keepstep.worker.mirror.subclasses import flattened, unflatten
 from keepstep.worker.tensors.tensors import dtype_named
 
 Description = tuple[Any, ...]
 
 
-def describe(shard: Shard, contents: ShardContents) -> Description:
-    """Return the shapes of bulk tensors and all other values, for `expand`."""
-    rows, values, unusual = [], [], []
-    for name, states in contents.states.items():
-        parameter = shard.tensors[name]
-        for owner, state in states.items():
-            originals = shard.optimizers[owner].state[parameter]
-            if owner in shard.flattened:
-                originals = flattened(originals)
-            for key, value in state.items():
-                if is_bulk(value):
-                    rows.append([name, owner, key, str(value.dtype), value.is_cpu, *value.shape])
-                else:
-                    rows.append([name, owner, key])
-                    values.append(value)
-                if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
-                    unusual.append((name, owner, key, distribution_of(originals[key])))
-    state_layout = {
-        "tensors": {name: _state_layout(one) for name, one in contents.tensors.items()},
-        "groups": {
-            owner: [names] if owner in shard.owned else shard.groups(owner)
-            for owner, names in shard.parameters.items()
-        },
-        "state": rows,
-    }
-    # The description is most of it, and JSON is several times faster than a lossless codec.
-    return json.dumps(state_layout).encode(), values, unusual, contents.attributes, contents.shared
+@dataclass(frozen=True, slots=True)
+class PendingDescription:
+    """A description whose stacks of scalars may still be on a GPU.
+
+    Attributes:
+        is_immutable: Whether the script cannot change any of its values, so that it may be encoded later.
+    """
+
+    head: Description
+    copies: list[HostCopy]
+    is_immutable: bool
+
+    def read(self) -> Description:
+        """Return the description, for `expand`."""
+        return (*self.head, *(copy.read() for copy in self.copies))
+
+
+class Describer:
+    """Describes the shapes of bulk tensors and all other values, while only elements of tensors change.
+
+    Scalar tensors, such as step counters, are stacked by dtype and device.
+    """
+
+    def __init__(self, shard: Shard, contents: ShardContents) -> None:
+        rows: list[list[Any]] = []
+        values, unusual = [], []
+        scalars: dict[tuple[torch.dtype, torch.device], dict[int, Tensor]] = defaultdict(dict)  # by row
+        for name, states in contents.states.items():
+            parameter = shard.tensors[name]
+            for owner, state in states.items():
+                originals = shard.optimizers[owner].state[parameter]
+                if owner in shard.flattened:
+                    originals = flattened(originals)
+                for key, value in state.items():
+                    row = [name, owner, key]
+                    if is_bulk(value):
+                        row += [str(value.dtype), value.is_cpu, *value.shape]
+                    elif isinstance(value, Tensor):
+                        scalars[value.dtype, value.device][len(rows)] = value
+                    else:
+                        values.append(value)
+                    rows.append(row)
+                    if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
+                        unusual.append((name, owner, key, distribution_of(originals[key])))
+        state_layout = {
+            "tensors": {name: _state_layout(tensor) for name, tensor in contents.tensors.items()},
+            "groups": {
+                owner: [names] if owner in shard.owned else shard.groups(owner)
+                for owner, names in shard.parameters.items()
+            },
+            "state": rows,
+            "stacks": [
+                {"rows": list(by_row), "device": device.type} for (_, device), by_row in scalars.items()
+            ],
+        }
+        # The layout is most of it, and JSON is several times faster than a lossless codec.
+        self._head = json.dumps(state_layout).encode(), values, unusual, contents.attributes, contents.shared
+        self._scalars = [list(by_row.values()) for by_row in scalars.values()]
+        self._is_immutable = all(map(is_simple, values)) and not any(contents.shared.values())
+
+    def take(self) -> PendingDescription:
+        """Copy the scalars as of now, without waiting for a GPU."""
+        stacks = [HostCopy(torch.stack(scalars)) for scalars in self._scalars]
+        return PendingDescription(self._head, stacks, self._is_immutable)
 
 
 def expand(description: Description) -> dict[str, Any]:
     """Return a description in the form that `conform`, `install` and `scratch_shard` take."""
-    state_layout, values, unusual, attributes, shared = description
+    state_layout, values, unusual, attributes, shared, *stacks = description
     described, remaining = json.loads(state_layout), iter(values)
+    # The checkpoints of releases up to 0.3.0 have no stacks. Their scalars are among the values.
+    for place, stack in zip(described.get("stacks", ()), stacks, strict=True):
+        device = "cuda" if place["device"] == "cuda" and torch.cuda.is_available() else "cpu"
+        for number, scalar in zip(place["rows"], stack.to(device), strict=True):
+            described["state"][number].append(scalar.clone())
     described["state"] = [row if row[3:] else [*row, next(remaining)] for row in described["state"]]
     return {**described, "unusual": unusual, "attributes": attributes, "shared": shared}
 
@@ -132,7 +176,11 @@ def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *sh
     ):
         return current
     like = parameter if parameter.shape == shape else torch.empty(shape, device="meta")
-    return torch.zeros_like(like, dtype=dtype, device=device)
+    fitted = torch.zeros_like(like, dtype=dtype, device=device)
+    # A tensor that the script has only reshaped or moved has the same fingerprint, and so gets no new base.
+    if isinstance(current, Tensor) and (current.numel(), current.dtype) == (fitted.numel(), dtype):
+        fitted.copy_(current.reshape(shape))
+    return fitted
 
 
 def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distribution) -> Tensor:

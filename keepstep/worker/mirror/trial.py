@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from keepstep.worker.mirror.fingerprints import PendingFingerprints, differences
+from keepstep.worker.mirror.fingerprints import differences, fingerprints_of
 from keepstep.worker.mirror.replay import apply_update
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
 
@@ -59,7 +59,7 @@ class ReplayTrial:
         try:
             settings = codec.decode(self._settings)
             apply_update(self._shard, self._owner, self._contents, settings, self._gradients)
-            replayed = PendingFingerprints(self._contents, codec).read()
+            replayed = fingerprints_of(self._contents, codec)
         except Exception as error:  # the optimizer's own code
             return f"raised {type(error).__name__} in a replay"
         different = differences(live, replayed)
