@@ -16,6 +16,7 @@ from keepstep.worker.tensors.tensors import dtype_named
 
 _LENGTH = struct.Struct("<I")
 _ALIGNMENT = 16  # the widest dtype
+_USUAL_DTYPES = frozenset({torch.float32, torch.bfloat16, torch.float16})  # `cat` is fast for these
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +39,22 @@ def payload_bytes(parts: Sequence[TensorPart]) -> int:
     return sum([-(-part.values.nbytes // _ALIGNMENT) for part in parts]) * _ALIGNMENT
 
 
+def common_dtype(parts: Sequence[TensorPart]) -> torch.dtype | None:
+    """Return the dtype in which the parts can be handled as one tensor, without a view of each one's bytes."""
+    dtypes = {part.values.dtype for part in parts}
+    return dtypes.pop() if len(dtypes) == 1 and dtypes <= _USUAL_DTYPES else None
+
+
 def placed(parts: Sequence[TensorPart], payload: Tensor) -> list[Tensor]:
     """Return the view of `payload`, a uint8 tensor, that holds each part."""
+    if payload.numel() and (dtype := common_dtype(parts)) is not None:
+        lengths = [part.values.numel() for part in parts]
+        padded = [_aligned(length * dtype.itemsize) // dtype.itemsize for length in lengths]
+        slots = payload[: sum(padded) * dtype.itemsize].view(dtype).split_with_sizes(padded)
+        return [
+            slot if slot.numel() == length else slot[:length]
+            for slot, length in zip(slots, lengths, strict=True)
+        ]
     views, offset = [], 0
     for part in parts:
         views.append(payload[offset : offset + part.values.nbytes].view(part.values.dtype))
@@ -49,7 +64,15 @@ def placed(parts: Sequence[TensorPart], payload: Tensor) -> list[Tensor]:
 
 def pack(parts: Sequence[TensorPart], payload: Tensor) -> None:
     """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
-    torch.cat(payload_pieces(parts), out=payload)
+    if (dtype := common_dtype(parts)) is None:
+        torch.cat(payload_pieces(parts), out=payload)
+        return
+    pieces, padding = [], payload.new_empty(_ALIGNMENT, dtype=dtype)
+    for part in parts:
+        pieces.append(part.values)
+        if gap_bytes := -part.values.nbytes % _ALIGNMENT:
+            pieces.append(padding[: gap_bytes // dtype.itemsize])
+    torch.cat(pieces, out=payload.view(dtype))
 
 
 def payload_pieces(parts: Sequence[TensorPart]) -> list[Tensor]:

@@ -261,7 +261,8 @@ class ShardMirror:
             if self.inexact_reason:
                 self._uplink.flush()  # until then, the mirror would rebuild a wrong state
         assert self._gradients is not None
-        if self._during_backward:
+        # Copying a gradient on the host takes as long as writing it to shared memory, so hooks would send none.
+        if self._during_backward and not (survey.is_on_host and self._uplink.shares_memory):
             self._gradients.watch(shard)
         self._report(flushed=False)
 

@@ -127,8 +127,11 @@ class Stager:
         if gpu is not None and size_bytes and (staged := _pack(parts, size_bytes, gpu)) is not None:
             return staged
         buffer = self._buffer(size_bytes)
-        for view, part in zip(entries.placed(parts, buffer), parts, strict=True):
-            view.copy_(part.values)
+        if size_bytes and entries.common_dtype(parts) and all(part.values.is_cpu for part in parts):
+            entries.pack(parts, buffer[:size_bytes])
+        else:
+            for view, part in zip(entries.placed(parts, buffer), parts, strict=True):
+                view.copy_(part.values)
         return Staged(entries.header(parts), [buffer[:size_bytes]], host_buffer=buffer)
 
     def release(self, staged: Staged) -> None:

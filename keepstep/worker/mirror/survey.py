@@ -32,6 +32,7 @@ class ShardSurvey:
         self.fingerprinter = Fingerprinter(contents, codec)
         self.signature = signature_of(shard, contents)
         self.sizes = {name: contents.nbytes(name) for name in contents.tensors}
+        self.is_on_host = all(tensor.is_cpu for tensor in contents.tensors.values())
         self._describer: Describer | None = None
         self._base_parts: dict[tuple[str, int], list[TensorPart]] = {}  # by the layout's digest and the group
 
