@@ -12,6 +12,8 @@ import asyncio
 import os
 import signal
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from keepstep.agent.adoption import Adoption
@@ -48,6 +50,7 @@ from keepstep.core.events import Event, UsageRejected, WorkerExited
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.wire.forking import WaitingChild
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
@@ -354,19 +357,27 @@ class Agent:
         segments = self._dirs.segments
         if self._spec is None or segments is None or self._socket is None or self._stopping:
             return
-        if self._workers.defer_start(action.worker, self._spec, segments, lambda: self._start(action)):
+        spec = replace(self._spec, world_size=action.world_size or self._spec.world_size)
+        start = partial(self._start_now, action, spec, segments, self._socket.path)
+        self._workers.defer_start(action, spec, segments, start)
+
+    def _start_now(
+        self, action: StartWorker, spec: JobSpec, segments: Path, socket: Path, child: WaitingChild | None
+    ) -> None:
+        if self._stopping:
             return
         try:
             worker = self._workers.start(
                 action.worker,
                 action.slot,
-                replace(self._spec, world_size=action.world_size or self._spec.world_size),
+                spec,
                 segments,
-                self._socket.path,
+                socket,
                 rank=action.rank,
                 master_addr=action.master_addr,
                 restart_count=action.restart_count,
                 bootstrap=action.bootstrap,
+                child=child,
             )
         except (UsageError, OSError) as error:
             self._controller.send(UsageRejected(worker=action.worker, message=str(error)))

@@ -33,6 +33,8 @@ class _Launch:
 
 
 _launch: _Launch | None = None
+#: The variables that the fork server's imports have changed. In a rank, the script's `import torch` does that.
+variables_of_imports: dict[str, str | None] = {}
 
 
 def begin(command: Sequence[str], *, spare: bool = False) -> None:
@@ -42,10 +44,20 @@ def begin(command: Sequence[str], *, spare: bool = False) -> None:
     script_environment.note_launch()
     invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
     _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())
+    change_variables(variables_of_imports)
     if spare:
         _launch.standard_input = os.dup(0)
         with open(os.devnull, "rb") as empty:
             os.dup2(empty.fileno(), 0)
+
+
+def change_variables(changes: Mapping[str, str | None]) -> None:
+    """Set environment variables, and remove those whose value is None."""
+    for name, value in changes.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def applies() -> bool:

@@ -32,7 +32,7 @@ from keepstep.worker.session import rank_environment, spare_start
 
 # A file in the node's segment directory: this job's script cannot be run up to where it needs its rank.
 _WAIT_AT_START = "spares-wait-at-start"
-_NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps torch.cuda.is_available() from initializing the driver
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps torch.cuda.is_available() from initializing the driver
 _MAX_BUSY_S = 60
 _BUSY_CPU_SHARE = 0.01
 
@@ -60,8 +60,8 @@ class _Spare:
             return
         self._ran_ahead = True
         guard.install(self._before_contact, is_drill=False)
-        if local_rank.cuda_devices() and _NVML_CHECK not in os.environ:
-            os.environ[_NVML_CHECK], self._set_nvml_check = "1", True
+        if local_rank.cuda_devices() and NVML_CHECK not in os.environ:
+            os.environ[NVML_CHECK], self._set_nvml_check = "1", True
 
     def _wait(self) -> int:
         self._is_waiting.set()
@@ -74,9 +74,9 @@ class _Spare:
         guard.lift()
         if self._waiter.migrating:
             sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
-        self._drills.stop()
+        self._drills.close()
         if self._set_nvml_check:
-            os.environ.pop(_NVML_CHECK, None)
+            os.environ.pop(NVML_CHECK, None)
         sandbox.wake(rank)
         return rank
 

@@ -56,7 +56,7 @@ class BackgroundProcess:
 
     @property
     def exists(self) -> bool:
-        return _start_ticks(self.pid) == self.started
+        return start_ticks(self.pid) == self.started
 
     def mark(self) -> None:
         """Let the agent lower the priority."""
@@ -92,7 +92,7 @@ class BackgroundProcess:
 def mark(segment_dir: Path, kind: str, pid: int) -> BackgroundProcess:
     """Mark this process, or a child that it has just started."""
     nice = os.getpriority(os.PRIO_PROCESS, 0)
-    process = BackgroundProcess(segment_dir, kind, pid, _start_ticks(pid) or 0, nice)
+    process = BackgroundProcess(segment_dir, kind, pid, start_ticks(pid) or 0, nice)
     process.mark()
     return process
 
@@ -119,7 +119,8 @@ def unmarked(segment_dir: Path, pid: int) -> Iterator[None]:
             process.mark()
 
 
-def _start_ticks(pid: int) -> int | None:
+def start_ticks(pid: int) -> int | None:
+    """Return when a process started, in ticks since boot, or None if there is none with this PID."""
     try:
         return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
     except (OSError, IndexError):

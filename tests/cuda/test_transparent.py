@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import dataclasses
 import os
@@ -13,6 +14,7 @@ import torch.distributed as dist
 
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build, control
+from tests.integration.agent.test_spare_forks import rejection_of_hook
 from tests.stacks.checks import SCRIPTS as STACK_SCRIPTS
 from tests.transparent.harness import (
     JobDescription,
@@ -26,6 +28,12 @@ from tests.transparent.harness.drills import Drills
 from tests.transparent.test_change_kinds import check_kinds_of_changes
 from tests.transparent.test_changes import check_resumes_after_changes
 from tests.transparent.test_export import check_averages
+from tests.transparent.test_forked_spares import JOB as FORKED_JOB
+from tests.transparent.test_forked_spares import (
+    check_forked_recovery,
+    forked_replacements,
+    hold_for_successors,
+)
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -172,8 +180,22 @@ def test_ranks_restart_from_prestarted_processes(stub: Lane, tmp_path: Path) -> 
         options=("--redundancy", "mirror"),
         environment={"PYTHONPATH": build.prepend("PYTHONPATH", build.HERE / "startup")},
     )
-    outcome = check(tmp_path, job, [Kill(20, ranks=(1,), at="before clipping")])
+    outcome = check(tmp_path, job, [hold_for_successors(18), Kill(20, ranks=(1,), at="before clipping")])
     [incident] = outcome.incidents
     assert incident["restarted_in_place"] == [0]
     for worker in incident["replacements"].values():
         assert "was prestarted" in (outcome.run_dir / "logs" / f"worker-{worker}.stderr").read_text()
+    assert all(forked_replacements(outcome))
+
+
+def test_spares_and_drills_are_forked_by_default(stub: Lane, tmp_path: Path) -> None:
+    variables = {"PYTHONPATH": build.prepend("PYTHONPATH", build.HERE / "startup")}
+    check_forked_recovery(
+        tmp_path, dataclasses.replace(FORKED_JOB, arguments=["cuda"], environment=variables)
+    )
+
+
+def test_server_that_has_initialized_cuda_forks_no_spare(stub: Lane, tmp_path: Path) -> None:
+    # Importing torch tries this optional package.
+    code = "import ctypes; ctypes.CDLL('libcuda.so.1').cuInit(0); raise ImportError"
+    assert "initializes a GPU driver" in asyncio.run(rejection_of_hook(tmp_path, "opt_einsum", code))

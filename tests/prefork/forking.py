@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-from keepstep.worker import forkserver
+from keepstep.worker.process import script_runner
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 from keepstep.worker.process.heap import freeze_inherited
 
@@ -39,7 +39,7 @@ def fork_commands(path: str) -> NoReturn:
     freeze_inherited()
     inherited = keep_inherited()
     python, *args = _serve(path)
-    run_and_exit(lambda: forkserver.run([python, "-u", *args]), inherited)
+    run_and_exit(lambda: script_runner.run([python, "-u", *args]), inherited)
 
 
 def _serve(path: str) -> list[str]:
@@ -84,4 +84,4 @@ def _apply_request(request: dict[str, Any], descriptors: list[int]) -> None:
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     os.environ.clear()
     os.environ.update(request["environment"])
-    forkserver.set_proc_cmdline(request["command"], request["environment"])
+    script_runner.set_proc_cmdline(request["command"], request["environment"])

@@ -124,23 +124,6 @@ class _InstrumentOnImport:
         return spec
 
 
-def _fork_drill(server):
-    """Have the prefork server run this drill, which saves its imports, and end as it does."""
-    python, _, *arguments = sys.orig_argv
-    link, arguments[2] = int(arguments[2]), "0"  # the server passes on only the standard streams
-    request = {"command": [python, *arguments], "environment": dict(os.environ), "directory": os.getcwd()}
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as scripts:
-        scripts.connect(f"{server}-scripts")
-        socket.send_fds(scripts, [json.dumps(request | {"session": True}).encode()], [link, 1, 2])
-        scripts.recv(64)
-        code = os.waitstatus_to_exitcode(int(scripts.recv(64)))
-    if code < 0:
-        os.kill(os.getpid(), -code)
-    os._exit(code)
-
-
-if sys.orig_argv[2:4] == ["-m", "keepstep.transparent.drill_main"] and "TEST_PREFORK_SOCKET" in os.environ:
-    _fork_drill(os.environ["TEST_PREFORK_SOCKET"])
 if OPTIMIZER_MODULE in sys.modules:
     _instrument(sys.modules[OPTIMIZER_MODULE])
 else:

@@ -56,6 +56,7 @@ NOT_DRILLED_HERE = {
     "example-plain.py": "drilled in test_examples.py",
     "helper_threads.py": "drilled in test_heap.py",
     "hidden_state.py": "drilled in test_heap.py",
+    "imports_first.py": "drilled in test_forked_spares.py",
     "imports_init.py": "uses model-aware mode",
     "launched.py": "drilled in test_launchers.py",
     "library_state.py": "drilled in test_verification.py",

@@ -21,6 +21,7 @@ from tests.transparent.harness import (
     run_protected,
 )
 from tests.transparent.harness.drills import Drills
+from tests.transparent.test_forked_spares import forked_replacements, hold_for_successors
 
 MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
 # The collective log is complete early in a step, and trimmed at its end.
@@ -106,12 +107,15 @@ def test_restart_during_the_warm_up_survives_the_loss_of_the_replacement(
 
 def test_ranks_restart_from_prestarted_processes(tmp_path: Path, fsdp_baseline: Outcome) -> None:
     job = dataclasses.replace(FSDP, spares=0, preload=None, options=MIRROR)
-    outcome = run_protected(tmp_path, job, [Kill(20, ranks=(1,), at="before clipping")])
+    outcome = run_protected(
+        tmp_path, job, [hold_for_successors(18), Kill(20, ranks=(1,), at="before clipping")]
+    )
     assert_equivalent(fsdp_baseline, outcome)
     assert restarted_before_the_vote(outcome, 0), outcome.describe()
     assert rebuilt_ranks(outcome) == [[0, 1]]
     for worker in outcome.incidents[0]["replacements"].values():
         assert "was prestarted" in (outcome.run_dir / "logs" / f"worker-{worker}.stderr").read_text()
+    assert all(forked_replacements(outcome))
     assert not list(outcome.run_dir.glob("logs/successor-of-*"))
 
 

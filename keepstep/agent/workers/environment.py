@@ -125,13 +125,8 @@ def worker_environment(
 def _add_torchrun_variables(env: dict[str, str], spec: JobSpec, placement: WorkerPlacement) -> None:
     """Add torchrun's variables, except those that depend on launcher flags and come from `spec.env`."""
     per_node = spec.ranks_per_node or spec.world_size
+    _add_slot_variables(env, spec, placement.slot)
     env.update(
-        WORLD_SIZE=str(spec.world_size),
-        ROLE_WORLD_SIZE=str(spec.world_size),
-        GROUP_WORLD_SIZE=str(spec.world_size // per_node),
-        LOCAL_RANK=str(placement.slot),
-        # Equal on all nodes, including spare nodes, because a script may derive its device mesh from it.
-        LOCAL_WORLD_SIZE=str(per_node),
         TORCHELASTIC_RESTART_COUNT=str(placement.restart_count),
         TORCHELASTIC_USE_AGENT_STORE="False",  # rank 0 hosts the store at MASTER_ADDR
         TORCHELASTIC_ERROR_FILE=str(placement.run_dir / "logs" / f"worker-{placement.worker}.error.json"),
@@ -144,17 +139,26 @@ def _add_torchrun_variables(env: dict[str, str], spec: JobSpec, placement: Worke
             ROLE_RANK=str(placement.rank),
             GROUP_RANK=str(placement.rank // per_node),
         )
+
+
+def _add_slot_variables(env: dict[str, str], spec: JobSpec, slot: int) -> None:
+    """Add those of torchrun's variables that all workers on a slot share."""
+    per_node = spec.ranks_per_node or spec.world_size
+    env.update(
+        WORLD_SIZE=str(spec.world_size),
+        ROLE_WORLD_SIZE=str(spec.world_size),
+        GROUP_WORLD_SIZE=str(spec.world_size // per_node),
+        LOCAL_RANK=str(slot),
+        # Equal on all nodes, including spare nodes, because a script may derive its device mesh from it.
+        LOCAL_WORLD_SIZE=str(per_node),
+    )
     if "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in env:  # keepstep.init() overrides only this default
         env["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = env["KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT"] = "1"
     if env.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
         devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
-        if devices is not None and placement.slot >= len(devices):
-            raise UsageError(
-                f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {placement.slot}"
-            )
-        env.update(
-            LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=devices[placement.slot] if devices else str(placement.slot)
-        )
+        if devices is not None and slot >= len(devices):
+            raise UsageError(f"--virtual-local-rank: CUDA_VISIBLE_DEVICES has no device for slot {slot}")
+        env.update(LOCAL_RANK="0", CUDA_VISIBLE_DEVICES=devices[slot] if devices else str(slot))
 
 
 def forkserver_environment(spec: JobSpec, segment_dir: Path) -> dict[str, str]:
@@ -162,6 +166,18 @@ def forkserver_environment(spec: JobSpec, segment_dir: Path) -> dict[str, str]:
     env = _common_environment(spec, os.environ)
     own = {name: value for name, value in env.items() if not name.startswith("KEEPSTEP_")}
     return own | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
+
+
+def spare_server_program() -> list[str]:
+    """Return the start of the command line of the spares' fork server."""
+    return [sys.executable, "-u", "-c", _STARTER.format("keepstep.transparent.spare_server")]
+
+
+def spare_server_environment(spec: JobSpec, slot: int, segment_dir: Path) -> dict[str, str]:
+    """Return the variables of a spare on `slot`, without those that make it a worker."""
+    env = _common_environment(spec, os.environ)
+    _add_slot_variables(env, spec, slot)
+    return env | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
 
 
 def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str, str]:

@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -21,21 +22,24 @@ from keepstep.agent.workers.environment import (
     WorkerPlacement,
     command_line,
     forkserver_environment,
+    spare_server_environment,
+    spare_server_program,
     starter_command_line,
     worker_environment,
 )
-from keepstep.agent.workers.forkserver import Preloader
+from keepstep.agent.workers.forkserver import ForkServer, Preloader, SpareForks
 from keepstep.agent.workers.log_files import open_logs
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.prestart import PrestartedProcess, has_room_for, warn_of_cold_start
-from keepstep.agent.workers.process import Process
+from keepstep.agent.workers.process import Process, bound_to
 from keepstep.agent.workers.server import WorkerConnection
 from keepstep.agent.workers.state_file import SavedWorker
-from keepstep.core.actions import Prepare
+from keepstep.core.actions import Prepare, StartWorker
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.chunks import chunk_directory
 from keepstep.wire.flight_recorder import flight_recorder_path
+from keepstep.wire.forking import WaitingChild
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, WorkerSegment
 from keepstep.wire.tls import TlsFiles
@@ -43,6 +47,7 @@ from keepstep.wire.tls import TlsFiles
 # A replacement that is this many steps ahead has its own records for every step that may be needed.
 _SUPERSEDED_STEPS = 2
 _KEPT_GENERATIONS = 2
+_SERVER_LOG = "fork-server.log"
 
 log = logging.getLogger(__name__)
 _CGROUPS = Path("/sys/fs/cgroup")
@@ -168,6 +173,9 @@ class NodeWorkers:
         self._workers: dict[int, WorkerProcess] = {}
         self._oom = OomWatch()
         self._preloader = Preloader()
+        # By the CPUs of their slots, because OpenMP and BLAS libraries size and place their threads when they load.
+        self._spare_forks: dict[frozenset[int], SpareForks] = defaultdict(SpareForks)
+        self._deferred: set[int] = set()  # workers that wait for a fork server
         self._prestarted: dict[int, PrestartedProcess] = {}  # by slot
 
     def __iter__(self) -> Iterator[WorkerProcess]:
@@ -192,15 +200,59 @@ class NodeWorkers:
         worker = self._workers.get(number)
         return None if worker is None else worker.segment
 
-    def defer_start(self, number: int, spec: JobSpec, segment_dir: Path, start: Callable[[], None]) -> bool:
-        """If modules are still being preloaded, schedule `start()` for afterwards and return True."""
+    def defer_start(
+        self,
+        action: StartWorker,
+        spec: JobSpec,
+        segment_dir: Path,
+        start: Callable[[WaitingChild | None], None],
+    ) -> None:
+        """Call `start` once no fork server has to be waited for, which may be now. It gets the worker's `child`."""
+        number = action.worker
+
+        def start_unless_cancelled(child: WaitingChild | None) -> None:
+            if number in self._deferred:
+                self._deferred.remove(number)
+                start(child)
+
+        self._deferred.add(number)
         if spec.preload and spec.launch != "program":
             self._preloader.load(spec.preload, partial(forkserver_environment, spec, segment_dir))
-        return self._preloader.defer_start(number, start)
+            self._preloader.when_loaded(partial(start_unless_cancelled, None))
+        elif action.bootstrap == "spare" and action.slot not in self._prestarted:
+            self._fork_spare(spec, action.slot, segment_dir, start_unless_cancelled)
+        else:
+            start_unless_cancelled(None)
 
     def cancel_start(self, number: int) -> bool:
         """Cancel a worker's deferred start, and return whether there was one."""
-        return self._preloader.cancel_start(number)
+        was_deferred = number in self._deferred
+        self._deferred.discard(number)
+        return was_deferred
+
+    def _fork_spare(
+        self, spec: JobSpec, slot: int, segment_dir: Path, use: Callable[[WaitingChild | None], None]
+    ) -> None:
+        """Call `use`, now or later, with the process for a spare on `slot`, or with None if it must start normally."""
+        cpus = self._cpus.get(slot, frozenset())
+
+        def start_server() -> ForkServer:
+            environment = spare_server_environment(spec, slot, segment_dir)
+            path = self._run_dir / "logs" / _SERVER_LOG
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("ab") as output, bound_to(cpus):
+                return ForkServer(
+                    spare_server_program(),
+                    command_line(spec),
+                    environment,
+                    directory=spec.working_dir or None,
+                    output=output.fileno(),
+                )
+
+        if spec.launch == "program":
+            use(None)
+        else:
+            self._spare_forks[cpus].request(start_server, use)
 
     def start(
         self,
@@ -214,6 +266,7 @@ class NodeWorkers:
         master_addr: str = "",
         restart_count: int = 0,
         bootstrap: str = "",
+        child: WaitingChild | None = None,
     ) -> WorkerProcess:
         """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
         if number in self._workers:
@@ -234,7 +287,7 @@ class NodeWorkers:
             bootstrap=bootstrap,
         )
         try:
-            process = self._spawn(spec, placement)
+            process = self._spawn(spec, placement, child)
         except BaseException:
             segment.close()
             segment_path.unlink()
@@ -252,7 +305,7 @@ class NodeWorkers:
         return worker
 
     def prestart_successor(self, number: int, spec: JobSpec, memory_bytes: int) -> None:
-        """Start the process of the next spare on a worker's slot, unless workers are forked."""
+        """Start the process of the next spare on a worker's slot, unless the job has `--preload`."""
         worker = self._workers[number]
         if worker.placement is None or worker.slot in self._prestarted or self._preloader.server is not None:
             return
@@ -261,15 +314,20 @@ class NodeWorkers:
             return
         spec = replace(spec, world_size=worker.world_size)
         placement = replace(worker.placement, rank=None, bootstrap="spare")
-        command, cpus = starter_command_line(spec, placement), self._cpus.get(worker.slot, ())
-        assert command is not None
-        start = partial(
-            Process.start, command, directory=spec.working_dir or None, cpus=cpus, stdin=_input_of(placement)
+        self._fork_spare(
+            spec, worker.slot, placement.segment.parent, partial(self._prestart, spec, placement)
         )
+
+    def _prestart(self, spec: JobSpec, placement: WorkerPlacement, child: WaitingChild | None) -> None:
+        number = placement.worker
+        worker = self._workers.get(number)
+        if worker is None or not worker.alive or worker.slot in self._prestarted:
+            return
+        start = partial(self._start_process, spec, placement, child)
         environment = worker_environment(spec, placement, self._token, tls=self._tls)
         try:
             self._prestarted[worker.slot] = PrestartedProcess(start, environment, self._run_dir, number)
-        except OSError as error:
+        except (OSError, UsageError) as error:
             warn_of_cold_start(number, f"cannot prestart a process: {error}")
 
     def adopt(self, saved: Iterable[SavedWorker], segment_dir: Path) -> None:
@@ -327,9 +385,10 @@ class NodeWorkers:
         """
         known = [worker for worker in self._workers.values() if worker.number not in unreported]
         dead = [worker for worker in known if not worker.alive]
+        running = [worker.number for worker in self._workers.values() if worker.alive or worker not in known]
         since = self._announcements.fresh_since
         return {
-            "workers": tuple(w.number for w in self._workers.values() if w.alive or w not in known),
+            "workers": (*running, *self._deferred),
             "pids": {w.number: w.python_pid for w in self._workers.values() if w.alive and w.python_pid},
             "exited": {w.number: w.status for w in dead if w.status is not None},
             "finished": tuple(
@@ -392,6 +451,8 @@ class NodeWorkers:
 
     async def end_all(self, grace_s: float = 0.0) -> None:
         """Stop all workers and wait for them, allowing `grace_s` seconds after SIGTERM."""
+        for forks in self._spare_forks.values():
+            forks.cancel()
         idle = [prestarted.end() for prestarted in self._prestarted.values()]
         await asyncio.gather(*idle, *(worker.process.end(grace_s) for worker in self.living()))
 
@@ -401,47 +462,66 @@ class NodeWorkers:
             worker.process.release()
         for prestarted in self._prestarted.values():
             prestarted.discard()
+        for forks in self._spare_forks.values():
+            forks.cancel()
         self.close()
 
     def close(self) -> None:
         """Unmap all segments. The files are removed with their directory."""
         self._preloader.close()
+        for forks in self._spare_forks.values():
+            forks.close()
         for worker in self._workers.values():
             worker.segment.close()
         self._workers.clear()
 
-    def _spawn(self, spec: JobSpec, placement: WorkerPlacement) -> Process:
+    def _spawn(self, spec: JobSpec, placement: WorkerPlacement, child: WaitingChild | None) -> Process:
         environment = worker_environment(spec, placement, self._token, tls=self._tls)
         on_exit = partial(self._ended, placement.worker)
         prestarted = self._prestarted.pop(placement.slot, None)
         if prestarted is not None and (process := prestarted.assign(placement.worker, environment, on_exit)):
             return process
         stdout, stderr = open_logs(self._run_dir, placement.worker)
-        command = command_line(spec)
         try:
-            server = self._preloader.server
-            if server is None and (starter := starter_command_line(spec, placement)):
-                program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
-                if shutil.which(program) is None:
-                    raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
-                command = starter
-            process = (Process.start if server is None else partial(Process.fork, server))(
-                command,
-                environment,
-                directory=spec.working_dir or None,
-                stdout=stdout,
-                stderr=stderr,
-                on_exit=on_exit,
-                cpus=self._cpus.get(placement.slot, ()),
-                stdin=_input_of(placement),
+            process = self._start_process(
+                spec, placement, child, environment, stdout=stdout, stderr=stderr, on_exit=on_exit
             )
             limits.restore_for_child(process.pid)
             return process
         except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
-            raise UsageError(f"cannot run {command[0]!r}: {error.strerror} ({error.filename})") from None
+            raise UsageError(
+                f"cannot run {command_line(spec)[0]!r}: {error.strerror} ({error.filename})"
+            ) from None
         finally:
             os.close(stdout)
             os.close(stderr)
+
+    def _start_process(
+        self,
+        spec: JobSpec,
+        placement: WorkerPlacement,
+        child: WaitingChild | None,
+        environment: Mapping[str, str],
+        **options: Any,
+    ) -> Process:
+        """Fork or start the process of a placement. `options` are further arguments of `Process.start`."""
+        command = command_line(spec)
+        starter = starter_command_line(spec, placement)
+        options.update(directory=spec.working_dir or None, stdin=_input_of(placement))
+        if child is not None:
+            try:
+                # It has its CPUs from its server.
+                return Process.fork(child, command, environment, fallback=starter, **options)
+            except OSError as error:
+                log.warning("a spare imports torch itself, because its fork has failed: %s", error)
+        options["cpus"] = self._cpus.get(placement.slot, ())
+        if (server := self._preloader.server) is not None:
+            return Process.fork(server.channel.fork(), command, environment, **options)
+        if starter is not None:
+            program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
+            if shutil.which(program) is None:
+                raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
+        return Process.start(starter or command, environment, **options)
 
     def _ended(self, number: int) -> None:
         worker = self._workers[number]

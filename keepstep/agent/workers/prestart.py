@@ -49,7 +49,7 @@ class PrestartedProcess:
     """The future successor of the worker `predecessor`. The constructor raises OSError.
 
     Args:
-        start: `Process.start`, with the command, directory and CPUs of a spare on that slot.
+        start: Like `Process.start`, with the command, directory and CPUs of a spare on that slot.
         environment: That of such a spare, with any worker ID.
     """
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import resource
 import signal
 import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from keepstep.agent.workers import pidfd, procfs
-from keepstep.agent.workers.forkserver import ForkServer
+from keepstep.wire.forking import MAX_DESCRIPTORS, ForkChannel, ForkOrder, WaitingChild
 
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
@@ -59,7 +60,7 @@ class Process:
         on_exit: Callable[[], None],
         child: subprocess.Popen[bytes] | None = None,
         kill_group_on_exit: bool = True,
-        forked_by: ForkServer | None = None,
+        forked_by: ForkChannel | None = None,
     ) -> None:
         self.pid = pid
         self.started = started
@@ -94,7 +95,7 @@ class Process:
         With `kill_group_on_exit`, the rest of its group is killed at that point. Otherwise the caller must do
         so. Without `stdin`, its input is empty.
         """
-        with _affinity(cpus):
+        with bound_to(cpus):
             child = subprocess.Popen(
                 command,
                 env=environment,
@@ -114,7 +115,7 @@ class Process:
     @classmethod
     def fork(
         cls,
-        server: ForkServer,
+        child: WaitingChild,
         command: Sequence[str],
         environment: Mapping[str, str],
         *,
@@ -123,14 +124,30 @@ class Process:
         stderr: int,
         on_exit: Callable[[], None],
         cpus: Collection[int] = (),
+        pass_fds: Collection[int] = (),
         stdin: int | None = None,
+        fallback: list[str] | None = None,
     ) -> Process:
-        """Start a Python command through the fork server. Raises OSError."""
-        pid = server.fork(
-            command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus, stdin=stdin
+        """Like `start`, for a Python command in a fork server's child. See `ForkOrder` for `fallback`."""
+        # The agent has a higher limit than the child, which needs a few numbers above those that it is given.
+        if (
+            pass_fds
+            and max(pass_fds) + MAX_DESCRIPTORS >= resource.prlimit(child.pid, resource.RLIMIT_NOFILE)[0]
+        ):
+            raise OSError(f"file descriptor {max(pass_fds)} is beyond the limit of a forked process")
+        order = ForkOrder(
+            command=list(command),
+            environment=dict(environment),
+            directory=directory,
+            cpus=sorted(cpus),
+            fallback=fallback,
         )
-        found = procfs.stat(pid)
-        process = cls(pid, 0 if found is None else found.started, on_exit, forked_by=server)
+        descriptors = {1: stdout, 2: stderr} | {number: number for number in pass_fds}
+        if stdin is not None:
+            descriptors[0] = stdin
+        child.run(order, descriptors)
+        found = procfs.stat(child.pid)
+        process = cls(child.pid, 0 if found is None else found.started, on_exit, forked_by=child.channel)
         process._watch()
         return process
 
@@ -283,14 +300,14 @@ class Process:
             found = procfs.stat(self.pid)
             if found is not None and found.state == "Z" and found.started == self.started:
                 self.status = os.waitstatus_to_exitcode(found.exit_code)
-            self._forked_by.reap(self.pid)
+            self._forked_by.release(self.pid)
         self.release()
         self._ended.set()
         self._on_exit()
 
 
 @contextlib.contextmanager
-def _affinity(cpus: Collection[int]) -> Iterator[None]:
+def bound_to(cpus: Collection[int]) -> Iterator[None]:
     """Bind the calling thread for the block, so that a child is bound from its first instruction."""
     if not cpus:
         yield

@@ -20,11 +20,77 @@ from keepstep.transparent import launch, sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
 from keepstep.wire import background
+from keepstep.wire.forking import ForkOrder, WaitingChild
+from keepstep.worker.process import forking
 
 EXIT_TIMEOUT_S = 10.0
 _POLL_S = 0.1
+_EXIT_POLL_S = 0.005
 # These come from outside: from the kernel when memory or /dev/shm runs out, or from a person.
 _EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGBUS, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+class _StartedDrill:
+    """A drill that is a child of this spare."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self.pid = process.pid
+        self._process = process
+
+    def has_exited(self) -> bool:
+        """It is not reaped here, so that its group can be killed. Raises OSError after `kill`."""
+        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+    def kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)  # not yet reaped, so its id is still ours
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(EXIT_TIMEOUT_S)
+
+    def exit_status(self) -> int | None:
+        return self._process.returncode
+
+    def release(self) -> None:
+        """`kill` has reaped it."""
+
+
+class _ForkedDrill:
+    """A drill that is a child of the fork server. Killing it does not depend on the server."""
+
+    def __init__(self, child: WaitingChild) -> None:
+        self.pid = child.pid
+        self._server = child.channel
+        self._started = background.start_ticks(child.pid)
+
+    def has_exited(self) -> bool:
+        """Return whether all its threads have ended, which is when it has given up its GPU."""
+        try:
+            status = Path(f"/proc/{self.pid}/status").read_bytes()
+        except OSError:
+            return True
+        return self._is_reused() or (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status)
+
+    def kill(self) -> None:
+        if not self._is_reused():
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+        deadline_s = time.monotonic() + EXIT_TIMEOUT_S
+        while not self.has_exited() and time.monotonic() < deadline_s:
+            time.sleep(_EXIT_POLL_S)
+
+    def exit_status(self) -> int | None:
+        """/proc would show 0, if this spare and the drill are in different user namespaces."""
+        return self._server.exit_status(self.pid)
+
+    def release(self) -> None:
+        self._server.release(self.pid)
+
+    def _is_reused(self) -> bool:
+        """The server holds the PID until `release`, unless it dies."""
+        return background.start_ticks(self.pid) not in (None, self._started)
+
+
+_DrillProcess = _StartedDrill | _ForkedDrill
 
 
 class DrillLauncher:
@@ -33,7 +99,7 @@ class DrillLauncher:
     def __init__(self, send: Callable[[DrillFinished], object]) -> None:
         self._send = send
         self._lock = threading.Lock()
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: _DrillProcess | None = None
         self._started = -1
 
     def start(self, order: StartDrill) -> None:
@@ -63,19 +129,25 @@ class DrillLauncher:
             process, self._process = self._process, None
             if process is not None:
                 with background.unmarked(_segment_dir(), process.pid):  # exiting takes CPU time too
-                    _kill(process)
+                    process.kill()
+                process.release()
 
-    def _await_outcome(
-        self, order: StartDrill, process: subprocess.Popen[bytes], link: socket.socket
-    ) -> None:
+    def close(self) -> None:
+        """Like `stop`, for a spare that will run no more drills."""
+        self.stop()
+        _leave_server()
+
+    def _await_outcome(self, order: StartDrill, process: _DrillProcess, link: socket.socket) -> None:
         with link:
             outcome = _watch(process, link, order.timeout_s)
             with self._lock:
                 if self._process is not process:
                     return
                 self._process = None
-                _kill(process)
-        self._report(order, outcome or _of_exit(process.returncode))
+                process.kill()
+        outcome = outcome or _of_exit(process.exit_status())
+        process.release()
+        self._report(order, outcome)
 
     def _report(self, order: StartDrill, outcome: DrillReport) -> None:
         self._send(
@@ -91,14 +163,13 @@ class DrillLauncher:
         )
 
 
-def _watch(process: subprocess.Popen[bytes], link: socket.socket, timeout_s: float) -> DrillReport | None:
+def _watch(process: _DrillProcess, link: socket.socket, timeout_s: float) -> DrillReport | None:
     """Wait for the drill's outcome, or for a reason to stop it. Returns None if it has exited without one."""
     until_s, poller = time.monotonic() + timeout_s, select.poll()
     poller.register(link, select.POLLIN)
     with contextlib.suppress(OSError):  # `stop` has reaped it
         while True:
-            # Its children may keep the socket open. It is not reaped here, so that its group can be killed.
-            exited = os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+            exited = process.has_exited()  # its children may keep the socket open
             if poller.poll(0 if exited else 1000 * _POLL_S):
                 return DrillReport.from_bytes(link.recv(MAX_OUTCOME_BYTES))
             if exited:
@@ -120,30 +191,54 @@ def _of_exit(status: int | None) -> DrillReport:
     return DrillReport("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
 
 
-def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
+def _spawn(order: StartDrill, descriptor: int) -> _DrillProcess:
     original = launch.original()
     arguments = [str(descriptor), str(order.rank), order.address, *original.command]
+    command = [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
-        process = sandbox.start_outside(
-            [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments],
-            env=original.environment,
-            cwd=original.directory,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            pass_fds=(descriptor,),
-            start_new_session=True,
+        process = _fork(command, log.fileno(), descriptor) or _StartedDrill(
+            sandbox.start_outside(
+                command,
+                env=original.environment,
+                cwd=original.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=(descriptor,),
+                start_new_session=True,
+            )
         )
     background.mark(_segment_dir(), background.DRILL, process.pid)
     return process
 
 
+def _fork(command: list[str], log: int, descriptor: int) -> _ForkedDrill | None:
+    """Fork the drill if this spare was forked, so that it checks the kind of process that would take over."""
+    if forking.own_server is None:
+        return None
+    original = launch.original()
+    order = ForkOrder(
+        command=command,
+        environment=dict(original.environment),
+        directory=original.directory,
+        cpus=sorted(os.sched_getaffinity(0)),
+        fallback=command,
+    )
+    try:
+        child = forking.own_server.fork()
+        child.run(order, {1: log, 2: log, descriptor: descriptor})
+    except OSError as error:
+        print(f"keepstep: drills are no longer forked: {error}", file=sys.stderr, flush=True)
+        _leave_server()
+        return None
+    return _ForkedDrill(child)
+
+
+def _leave_server() -> None:
+    if forking.own_server is not None:
+        forking.own_server.close()
+        forking.own_server = None
+
+
 def _segment_dir() -> Path:
     return Path(os.environ["KEEPSTEP_PAGE"]).parent
-
-
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)  # not yet reaped, so its id is still ours
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(EXIT_TIMEOUT_S)

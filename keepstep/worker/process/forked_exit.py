@@ -80,6 +80,7 @@ def _tear_down_modules(inherited: Collection[str]) -> None:
     They are first only removed from `sys.modules`, so that finalizers still find their globals. Modules that
     are still referenced afterwards are cleared.
     """
+    sys.modules.pop("__mp_main__", None)  # multiprocessing's second name for `__main__`
     own = [name for name in sys.modules if name.partition(".")[0] not in inherited]
     left: list[weakref.ref[ModuleType]] = []
     for name in (*own, "__main__"):

@@ -19,6 +19,8 @@ import pytest
 from keepstep.agent.workers.forkserver import ForkServer, Preloader
 from keepstep.agent.workers.process import Process
 from keepstep.errors import UsageError
+from keepstep.wire.forking import ForkOrder
+from tests.support.waiting import wait_until_async
 
 DESCRIBE = """
 import json, os, random, signal, sys
@@ -72,7 +74,7 @@ def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[ForkServer]:
-    server = ForkServer("json", dict(os.environ))
+    server = ForkServer.preloading("json", dict(os.environ))
     try:
         await server.ready()
         yield server
@@ -103,7 +105,7 @@ class Started:
             if server is None:
                 self.process = Process.start(command, environment, **how)  # type: ignore[arg-type]
             else:
-                self.process = Process.fork(server, command, environment, **how)  # type: ignore[arg-type]
+                self.process = Process.fork(server.channel.fork(), command, environment, **how)  # type: ignore[arg-type]
 
     async def seen(self) -> dict[str, object]:
         """Wait for the exit and return the process's self-description and status."""
@@ -178,8 +180,8 @@ async def test_preload_runs_once_and_defers_worker_starts() -> None:
     try:
         for _ in range(3):
             forks.load("json", environment)
-        assert forks.defer_start(0, loaded.set) and forks.defer_start(1, lambda: created.append(1))
-        assert forks.cancel_start(1) and not forks.cancel_start(2)
+        forks.when_loaded(loaded.set)
+        assert not loaded.is_set()
         await asyncio.wait_for(loaded.wait(), 60)
         assert len(created) == 1
     finally:
@@ -189,9 +191,32 @@ async def test_preload_runs_once_and_defers_worker_starts() -> None:
 @async_test
 async def test_missing_directory_or_module_is_reported(tmp_path: Path) -> None:
     async with serving() as server:
+        order = ForkOrder(command=["python", "-u", "x.py"], environment={}, directory=str(tmp_path / "none"))
         with pytest.raises(OSError, match="No such file"):
-            server.fork(["python", "-u", "x.py"], {}, directory=str(tmp_path / "none"), stdout=1, stderr=2)
-    broken = ForkServer("json,no_such_module", dict(os.environ))
+            server.channel.fork().run(order, {1: 1, 2: 2})
+    broken, loaded = Preloader(), asyncio.Event()
+    broken.load("json,no_such_module", lambda: dict(os.environ))
+    broken.when_loaded(loaded.set)
+    await asyncio.wait_for(loaded.wait(), 60)
     with pytest.raises(UsageError, match="--preload: cannot import no_such_module"):
-        await broken.ready()
+        _ = broken.server
     broken.close()
+
+
+@async_test
+async def test_child_without_an_order_is_reaped() -> None:
+    async with serving() as server:
+        child = await server.fork()
+        child.discard()
+        await wait_until_async(lambda: not psutil.pid_exists(child.pid), 60, "the child to be reaped")
+
+
+@async_test
+async def test_server_tells_a_childs_exit_status() -> None:
+    async with serving() as server:
+        child = server.channel.fork()
+        assert server.channel.exit_status(child.pid) is None
+        child.run(
+            ForkOrder(command=["python", "-u", "-c", "exit(3)"], environment={}, directory=None), {2: 2}
+        )
+        assert await wait_until_async(lambda: server.channel.exit_status(child.pid), 60, "its exit") == 3

@@ -18,8 +18,8 @@ class JobDescription:
         nodes: With more than one, a controller and one agent per node run the job, and `spares` counts spare
             nodes. All nodes share the working directory.
         preload: Modules that are imported once per test session, besides torch. All workers are forked from
-            that process, so they share its hash seed. None starts a new interpreter for each worker, as does
-            KEEPSTEP_TEST_PRELOAD=0.
+            that process, so they share its hash seed. None, like KEEPSTEP_TEST_PRELOAD=0, starts workers as in a
+            user's job: ranks are new interpreters, and spares are forked if the script allows it.
         launcher: The words before the script in a command that starts the ranks itself. It is the baseline too.
         options: More flags for `keepstep run`.
         environment: More variables, for the baseline too. `{node}` stands for the node's name.

@@ -34,8 +34,9 @@ def drill(monkeypatch, code, timeout_s=60.0):
     """Run `code` in place of a drill, and return the report."""
 
     def spawn(order, descriptor):
-        return subprocess.Popen(
-            [sys.executable, "-S", "-c", code], pass_fds=(descriptor,), start_new_session=True
+        command = [sys.executable, "-S", "-c", code]
+        return launcher._StartedDrill(
+            subprocess.Popen(command, pass_fds=(descriptor,), start_new_session=True)
         )
 
     monkeypatch.setattr(launcher, "_spawn", spawn)
