@@ -218,13 +218,16 @@ HEADLINES = (
         "{step_ratio:.2f}× | unsupported | 1×",
     ),
     (
-        "recovery",
+        "peers",
         "Finished steps lost",
-        "not run | {committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures | not run",
+        " | ".join(
+            f"{{{system}_steps_lost:.0f}} in {{{system}_faults:.0f}} faults"
+            for system in ("keepstep_transparent", "keepstep", "torchrun")
+        ),
     ),
 )
 README_HEADER = (
-    "| Measurement | Transparent mode | Model-aware mode | torchrun, restarting from checkpoints |",
+    "| Measurement | Transparent mode (default) | Model-aware mode | torchrun, restarting from checkpoints |",
     "|---|---|---|---|",
 )
 HEADER = ("| Measurement | Result |", "|---|---|")

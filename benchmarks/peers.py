@@ -6,6 +6,8 @@ same steps, rank 1 is killed, rank 0 crashes and rank 2 hangs. Each system has o
 round. No run is repeated or discarded.
 
 A full run takes about 45 minutes and writes the comparison page. The --json file is saved after every run.
+With --long-steps, a second workload with steps of about a second runs instead: the default mode, torchft and NVRx.
+That takes about 20 minutes, and writes a page of its own.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from benchmarks import budgets, peers_page
 from benchmarks.comparison import environment
 from benchmarks.comparison.figures import Result, figures, result_of
 from benchmarks.comparison.runs import SEED, Fault, Run, System
-from benchmarks.comparison.systems import FAULTS, SYSTEMS
+from benchmarks.comparison.systems import FAULTS, LONG_FAULTS, LONG_SYSTEMS, SYSTEMS
 from benchmarks.support.common import commit, schedule_equally, table, versions
 from keepstep.tools.local_job import JobFailed, stoppable
 
@@ -45,6 +47,7 @@ class Plan:
     faults: tuple[Fault, ...]
     rounds: int
     names: tuple[str, ...]
+    systems: tuple[System, ...] = SYSTEMS
 
     def order(self) -> list[tuple[int, str]]:
         """Return the round and system of each run.
@@ -71,9 +74,17 @@ class Plan:
 
 
 FULL = Plan(steps=280, faults=FAULTS, rounds=3, names=tuple(system.name for system in SYSTEMS[1:]))
+LONG = Plan(
+    steps=50,
+    faults=LONG_FAULTS,
+    rounds=3,
+    names=tuple(system.name for system in LONG_SYSTEMS[1:]),
+    systems=LONG_SYSTEMS,
+)
 QUICK = Plan(
     steps=12, faults=(Fault(step=8, rank=1, signal=signal.SIGKILL),), rounds=1, names=("keepstep", "torchft")
 )
+LONG_QUICK = replace(QUICK, names=("keepstep-transparent",), systems=LONG_SYSTEMS)
 
 
 @dataclass(slots=True)
@@ -138,7 +149,7 @@ def missing_environment(*, install: bool) -> str:
 
 def measure_all(plan: Plan, results: Results, path: Path, *, install: bool) -> None:
     """Make the runs that `results` lacks, and save it to `path` after each."""
-    systems = {system.name: system for system in SYSTEMS}
+    systems = {system.name: system for system in plan.systems}
     peers = [name for name in plan.names if systems[name].peer]
     reason = missing_environment(install=install) if peers else ""
     results.not_run = dict.fromkeys(peers, reason) if reason else {}
@@ -170,7 +181,10 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
         help="one short round of plain DDP, Keepstep and torchft, with one kill",
     )
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="results (default: build/peers.json or peers-quick.json)"
+        "--long-steps", action="store_true", help="run the workload with steps of about a second"
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="results (default: build/peers[-long][-quick].json)"
     )
     parser.add_argument(
         "--only", choices=FULL.names, action="append", help="run only this system and plain DDP; repeatable"
@@ -180,7 +194,10 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     action.add_argument("--page", action="store_true", help="only write the page from FILE")
     action.add_argument("--install", action="store_true", help="only install the other systems")
     args = parser.parse_args(argv)
-    args.json = args.json or BUILD / ("peers-quick.json" if args.quick else "peers.json")
+    if args.long_steps and not set(args.only or ()) <= set(LONG.names):
+        parser.error(f"with --long-steps, --only takes one of {', '.join(LONG.names)}")
+    args.benchmark = "peers-long" if args.long_steps else "peers"
+    args.json = args.json or BUILD / f"{args.benchmark}{'-quick' if args.quick else ''}.json"
     return args
 
 
@@ -188,7 +205,8 @@ def main(args: argparse.Namespace) -> None:
     if args.install:
         environment.prepare()
         return
-    plan = QUICK if args.quick else FULL
+    full, quick = (LONG, LONG_QUICK) if args.long_steps else (FULL, QUICK)
+    plan = quick if args.quick else full
     plan = replace(plan, names=tuple(dict.fromkeys(args.only or plan.names)))
     if args.resume or args.page:
         results = Results.load(args.json)
@@ -198,17 +216,20 @@ def main(args: argparse.Namespace) -> None:
         results = Results(plan.description() | {"versions": versions()})
     if not args.page:
         measure_all(plan, results, args.json, install=not args.quick)
-    for headings, rows in peers_page.tables(results.runs).values():
+    for headings, rows in peers_page.tables(results.runs, plan.systems).values():
         print("\n" + table(headings, rows))
     failed = [f"FAILED: {run.name}, round {run.round}: {run.failure}" for run in results.runs if run.failure]
     for line in (*failed, *not_run_lines(results)):
         print(line)
     whole = not args.quick and not args.only
-    if whole:
+    if whole and args.long_steps:
+        peers_page.write_long_steps(results.runs, results.not_run, results.plan)
+        print(f"\nwritten: {peers_page.LONG_PAGE}")
+    elif whole:
         peers_page.write(results.runs, results.not_run, results.plan)
         print(f"\nwritten: {peers_page.PAGE} and {peers_page.CHART}")
     if not args.page:
-        budgets.enforce("peers", figures(results.runs), quick=args.quick, partial=not whole)
+        budgets.enforce(args.benchmark, figures(results.runs), quick=args.quick, partial=not whole)
 
 
 if __name__ == "__main__":

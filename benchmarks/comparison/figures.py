@@ -214,7 +214,7 @@ def values(runs: Sequence[Result], name: str, figure: str) -> list[float]:
 
 
 def figures(runs: Sequence[Result]) -> dict[str, float]:
-    """Return each system's medians under KEYS, the range of its run time, and the number of failed runs."""
+    """Return each system's medians under KEYS, the range of its run time and its totals, and the failed runs."""
     found: dict[str, float] = {"failed_runs": sum(bool(run.failure) for run in runs)}
     for name in dict.fromkeys(run.name for run in runs if run.name != "plain"):
         system = name.replace("-", "_")
@@ -223,4 +223,7 @@ def figures(runs: Sequence[Result]) -> dict[str, float]:
                 found[key.format(system)] = median(each)
         if each := values(runs, name, "finish_ratio"):
             found |= {f"finish_ratio_min_{system}": min(each), f"finish_ratio_max_{system}": max(each)}
+        if done := finished(runs, name):
+            found[f"{system}_steps_lost"] = sum(run.recomputed for run in done)
+            found[f"{system}_faults"] = sum(len(run.recoveries_s) for run in done)
     return found

@@ -15,13 +15,15 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from benchmarks.comparison.shape import BATCH, CONTEXT
+from benchmarks.comparison import shape
+from benchmarks.comparison.shape import CONTEXT
 
 SEED = 1
 CHARACTERS, WIDTH, HEADS, LAYERS = 128, 256, 4, 6
 TEXT_BYTES = 2_000_000
 
 STEPS = int(os.environ.get("PEERS_STEPS", "0"))
+BATCH = int(os.environ.get("PEERS_BATCH", shape.BATCH))
 FOLDER = Path(os.environ.get("PEERS_FOLDER", "."))
 SAVE_EVERY = int(os.environ.get("PEERS_SAVE_EVERY", "0"))  # steps between checkpoints
 TIMEOUT_S = float(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import signal
+from dataclasses import replace
 
 from benchmarks.comparison.runs import TIMEOUT_S, Fault, System
+from benchmarks.comparison.shape import LONG_BATCH
 
 SAVE_EVERY = 10  # steps between two checkpoints
 # On average the faults fall half an interval after a checkpoint, as random faults would.
@@ -72,4 +74,26 @@ SYSTEMS = (
         environment={"PEERS_SAVE_EVERY": str(SAVE_EVERY), "PEERS_TIMEOUT_S": "2"},
         hang_timeout="7 s without progress",
     ),
+)
+
+# The workload with steps of about a second. Its checkpoints are about as many seconds apart as those above, and its
+# faults follow one by 1, 2 and 0 finished steps. A collective may wait for a slower rank for over a step.
+LONG_SAVE_EVERY = 3
+LONG_TIMEOUT_S = 3
+LONG_FAULTS = tuple(replace(fault, step=step) for fault, step in zip(FAULTS, (15, 25, 38), strict=True))
+
+
+def _with_long_steps(name: str, **variables: str) -> System:
+    [system] = [system for system in SYSTEMS if system.name == name]
+    return replace(system, environment={**system.environment, **variables, "PEERS_BATCH": str(LONG_BATCH)})
+
+
+LONG_SYSTEMS = (
+    _with_long_steps("plain"),
+    _with_long_steps("keepstep-transparent"),
+    replace(
+        _with_long_steps("torchft", PEERS_TIMEOUT_S=str(LONG_TIMEOUT_S)),
+        hang_timeout=f"{LONG_TIMEOUT_S} s for collectives, 1 s for heartbeats",
+    ),
+    _with_long_steps("nvrx", PEERS_TIMEOUT_S=str(LONG_TIMEOUT_S), PEERS_SAVE_EVERY=str(LONG_SAVE_EVERY)),
 )

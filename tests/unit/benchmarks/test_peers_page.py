@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import peers_page
-from benchmarks.comparison.figures import Result
+from benchmarks.comparison.figures import Result, figures
 from benchmarks.comparison.systems import SYSTEMS
 
 STEPS = 100
@@ -100,3 +100,17 @@ def test_each_mode_is_compared_with_the_other_systems_by_itself() -> None:
 def test_each_target_is_reported_as_met_or_missed(finish_s: float, torchft_s: float, status: str) -> None:
     runs = [run("plain"), run("keepstep", finish_s, (0.5,) * 3), run("torchft", 15.0, (torchft_s,) * 3)]
     assert [line.split("**")[1] for line in peers_page.targets(runs)] == [f"{status}:"] * 2 + ["No figure:"]
+
+
+def test_page_of_the_long_steps_has_its_own_systems_and_timeouts(tmp_path: Path) -> None:
+    runs = [run("plain"), run("keepstep-transparent", 13.0, (3.0,) * 3), run("torchft", 12.0, (4.0,) * 3)]
+    peers_page.write_long_steps(runs, {"nvrx": "not installed"}, PLAN, tmp_path)
+    written = (tmp_path / peers_page.LONG_PAGE.name).read_text()
+    for fact in ("3 s for collectives", "not installed", "Finishes sooner (Keepstep: 1.30 × plain)"):
+        assert fact in written
+    assert "torchrun" not in written
+
+
+def test_lost_steps_are_added_up_over_the_rounds() -> None:
+    found = figures([run("torchrun", 20.0, (5.0,) * 3, recomputed=count) for count in (0, 0, 4)])
+    assert (found["torchrun_steps_lost"], found["torchrun_faults"]) == (4, 9)

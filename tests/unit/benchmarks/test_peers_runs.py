@@ -58,6 +58,15 @@ def test_interrupted_benchmark_resumes_without_repeating_failed_runs(
     assert machine.ran == [name for _, name in peers.FULL.order()]
 
 
+def test_long_steps_run_alone(machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pages = []
+    monkeypatch.setattr(peers, "BUILD", tmp_path)
+    monkeypatch.setattr(peers_page, "write_long_steps", lambda runs, *_: pages.append(len(runs)))
+    with pytest.raises(SystemExit, match="failed_runs is 12"):
+        peers.main(peers.arguments(["--long-steps"]))
+    assert pages == [12] and [path.name for path in tmp_path.glob("*.json")] == ["peers-long.json"]
+
+
 def test_page_is_not_written_from_a_quick_run(machine: Machine, tmp_path: Path) -> None:
     peers.main(peers.arguments(["--quick", "--json", str(tmp_path / "peers.json")]))
     with pytest.raises(SystemExit, match="is from other steps"):

@@ -50,10 +50,9 @@ def test_rerun_changes_only_its_own_headlines() -> None:
     before = fill_readme.update_readme(
         README, {name: {"figures": {}} for name, _, _ in fill_readme.HEADLINES}
     )
-    [line] = changed_lines(before, fill_readme.update_readme(before, {"recovery": ALL["recovery"]}))
-    assert (
-        line.startswith("| Finished steps lost |") and "| 777 in 777 worker and 777 node failures |" in line
-    )
+    figures = {"keepstep_transparent_steps_lost": 0, "keepstep_transparent_faults": 9}
+    [line] = changed_lines(before, fill_readme.update_readme(before, {"peers": {"figures": figures}}))
+    assert line.startswith("| Finished steps lost | 0 in 9 faults |")
 
 
 def test_every_row_is_on_its_page() -> None:
