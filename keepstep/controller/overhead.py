@@ -20,8 +20,8 @@ ADVICE_SHARE, ADVICE_STEP_S = 0.05, 0.2
 DRILL_ADVICE_AFTER_S = 3600.0
 
 _FOR_MIRRORS = (
-    "mirrors. Give each shard a replica on another node (HSDP), which needs no mirror, or rely on checkpoints "
-    "with --redundancy off"
+    "mirrors. Give each shard a replica on another node (HSDP), which --redundancy auto does not mirror, "
+    "or rely on checkpoints with --redundancy off"
 )
 _FOR_DRILLS = "drills. Raise --drill-interval"
 _FOR_SNAPSHOTS = (
@@ -36,7 +36,7 @@ class JobOverhead:
 
     Args:
         protection_mode: Returns the mode that the script has chosen.
-        log_line: Gets the advice, once for each cause.
+        log_line: Gets the advice, once.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class JobOverhead:
         self._closed = OverheadTimed()  # the sum of all earlier windows
         self._window: dict[str, OverheadTimed] = {}  # by node
         self._remedy: str | None = None
-        self._logged_remedies: set[str] = set()
+        self._has_logged = False
 
     def add(self, node: str, timed: OverheadTimed) -> None:
         """Count a node's report."""
@@ -81,8 +81,8 @@ class JobOverhead:
         self._window = {}
         # The first steps have checks that are not repeated.
         self._remedy = None if is_first else self._choose_remedy(latest)
-        if self._remedy is not None and self._remedy not in self._logged_remedies:
-            self._logged_remedies.add(self._remedy)
+        if self._remedy is not None and not self._has_logged:
+            self._has_logged = True
             self._log_line(str(self._advice(self._closed)), "warning")
 
     def _choose_remedy(self, latest: OverheadTimed) -> str | None:

@@ -78,9 +78,7 @@ def headline(stats: RunStats) -> list[tuple[str, str, str]]:
             ("other stalls", str(others), f"cost {seconds(stats.lost_otherwise_s)}"),
         ]
     if overhead := stats.status.get("overhead"):
-        found.append(
-            ("overhead", f"{overhead['share']:.1%}", f"of the step time: {overhead_causes(overhead)}")
-        )
+        found.append(("overhead", f"{overhead['share']:.1%}", overhead_causes(overhead)))
     return found
 
 

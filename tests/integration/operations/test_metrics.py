@@ -134,6 +134,8 @@ def test_prometheus_scrapes_controller_and_agent(
     assert 0 < barrier_s < step_s
     assert prometheus.query('keepstep_worker_record_bytes{rank="0"}')["0"] > 1000
     until(value("rate(keepstep_steps_committed_total[5s]) > 0"), "the step rate")
+    until(value('keepstep_worker_overhead_seconds_total{cause="snapshot"} > 0'), "a rank's overhead")
+    until(value('0 < keepstep_overhead_ratio{cause="snapshot"} < 1'), "the job's overhead")
     assert prometheus.query("min(up)") == {"": 1.0}
 
     run = RunDirectory(run_dir).address()

@@ -66,5 +66,10 @@ def test_high_share_without_advice(reports):
     assert body["share"] > 0.05 and body["advice"] is None and not log
 
 
+def test_new_main_cause_changes_the_advice_without_another_log_line():
+    body, log = job_after(4 * ten_seconds(snapshot_s=0.6) + 4 * ten_seconds(mirror_s=3.0))
+    assert len(log) == 1 and "for mirrors" in body["advice"]
+
+
 def test_damaged_counters_are_left_out():
     assert job_after([("a", OverheadTimed(steps=1)), *ten_seconds(mirror_s=-1.0)]) == (None, [])
