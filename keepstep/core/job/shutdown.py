@@ -248,6 +248,9 @@ def _hardware_failed(state: JobState, worker: Worker, event: ScriptFailed, now_s
     count_slot_failure(state, worker, now_s, conclusive=True)
     member_lost(state, worker, "hardware", text, now_s, None, event.summary)
     state.kill(event.worker, event.summary)
+    if state.lifecycle.over is not None or state.recovery.unrestorable:
+        # The error has recurred too often, so the user has to look for it in the script.
+        state.log(event.traceback.rstrip(), "error")
     incident = state.incident
     if incident is not None and sum(victim.cause == "hardware" for victim in incident.victims) == 1:
         lines = event.traceback[-MAX_TRACEBACK_CHARS:].splitlines()

@@ -113,7 +113,8 @@ def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path:
     job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=2)
     assert job.status == 1, job.output
     assert "the same failure occurred 3 times at this step, so the script is the likely cause" in job.output
-    assert job.output.count("keepstep: error: | RuntimeError: CUDA error: of the script") == 3
+    assert job.output.count("keepstep: error: | RuntimeError: CUDA error: of the script") == 1
+    assert len(re.findall(r"error \(RuntimeError: CUDA error: of the script\) at .*\)\n", job.output)) == 3
     assert "raise RuntimeError('CUDA error: of the script')" in job.output, (
         "the traceback must show the source line"
     )
