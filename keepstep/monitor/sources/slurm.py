@@ -89,12 +89,13 @@ class SlurmSource:
         return out
 
 
-def _reason(output: str) -> str:
-    """Return the whole Reason in scontrol's one-line output, without its author and time, or ""."""
+def _reason(output: str) -> str | None:
+    """Return the whole Reason in scontrol's one-line output, without its author and time, or None."""
     before, _, text = output.partition(" Reason=")
     if _LATER_FIELD.search(before):
-        return ""  # the word is part of a comment
+        return None  # the word is part of a comment
     if (stamp := _STAMP.search(text)) is None:
-        return _LATER_FIELD.split(text)[0]
+        return _LATER_FIELD.split(text)[0] or None
     rest = text[stamp.end() :]
-    return text[: stamp.start()] + (_LATER_FIELD.split(rest)[0] if rest.startswith("  ") else "")
+    further_lines = _LATER_FIELD.split(rest)[0] if rest.startswith("  ") else ""
+    return (text[: stamp.start()] + further_lines) or None

@@ -51,11 +51,11 @@ class Checkpoints:
         self._incomplete = ""  # what the snapshot in the last checkpoint has left out
 
     @property
-    def omission(self) -> str:
-        """Why a worker that loads these checkpoints may differ from this one, or ""."""
+    def omission_reason(self) -> str | None:
+        """Why a worker that loads these checkpoints may differ from this one, or None."""
         if self._omitted:
             return f"what it adds to {self._omitted} is taken for a cache and not restored"
-        return self._untracked or self._incomplete
+        return self._untracked or self._incomplete or None
 
     def save(self, loop: Mapping[str, Any], *, epoch_ends: bool, repetition_s: float) -> bytes:
         """Return a checkpoint. Raises CheckpointError.
@@ -106,7 +106,7 @@ class Checkpoints:
                 cells.write(self._cells[path].target, self._cells[path].name, contents)
         for path, contents in generators.items():
             cells.write(self._cells[path].target, "", contents)
-        return self.omission or None
+        return self.omission_reason
 
     def _capture(
         self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]

@@ -186,12 +186,12 @@ class WorkerPool:
             "progress": tuple(worker.progress and worker.progress.state() for worker in self._workers),
         }
 
-    def omission(self) -> str:
-        """After `capture`, return why a restore is already known not to be exact, or ""."""
+    def omission_reason(self) -> str | None:
+        """After `capture`, return why a restore is already known not to be exact, or None."""
         unordered = (
-            "" if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
+            None if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
         )
-        return "" if self.finished else self._omission or self._rewind[2] or unordered
+        return None if self.finished else self._omission or self._rewind[2] or unordered
 
     def restore(self, state: dict[str, Any] | None) -> None:
         """Take on a captured state, in a new pool. It stays dormant, because tensors may not have arrived yet."""
@@ -234,7 +234,7 @@ class WorkerPool:
                     break
         if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:
             self._doubt = self._doubt or "its workers write to shared memory, and have done so again"
-        doubt = self._doubt or self.omission()
+        doubt = self._doubt or self.omission_reason()
         return f"{self._name()} may not continue exactly: {doubt}" if doubt else None
 
     def _wake(self) -> Processes:

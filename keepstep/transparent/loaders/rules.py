@@ -19,7 +19,7 @@ class DataSource(Protocol):
 
     def capture(self) -> object: ...
 
-    def omission(self) -> str: ...
+    def omission_reason(self) -> str | None: ...
 
     def restore(self, state: Any) -> None: ...
 
@@ -43,8 +43,8 @@ class SourceRule(LoaderRule):
     def capture(self, obj: DataSource) -> object:
         return obj.capture()
 
-    def omission(self, obj: DataSource) -> str:
-        return obj.omission()
+    def omission_reason(self, obj: DataSource) -> str | None:
+        return obj.omission_reason()
 
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
         return cls()

@@ -123,7 +123,7 @@ class _Channel:
         self._epoch_batches = self._epoch_batches + 1 if isinstance(key, int) else 0
         if self._repeated is None:
             checkpoint, self._checkpoint = self._checkpoint, None
-            omission = "" if self._checkpoints is None else self._checkpoints.omission
+            omission = None if self._checkpoints is None else self._checkpoints.omission_reason
             receipt = Receipt(
                 self._number,
                 key,
@@ -132,7 +132,7 @@ class _Channel:
                 self._ended,
                 checkpoint,
                 self._obstacle,
-                omission,
+                omission or "",
                 shared_values.export(),
             )
             self._results.put((receipt, data))

@@ -64,9 +64,9 @@ class SnapshotRule:
         """
         raise NotImplementedError
 
-    def omission(self, obj: Any) -> str:
-        """After `capture`, return why a restore of `obj` is already known not to be exact, or ""."""
-        return ""
+    def omission_reason(self, obj: Any) -> str | None:
+        """After `capture`, return why a restore of `obj` is already known not to be exact, or None."""
+        return None
 
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
         """Return the object that will take on `state`. Mutable objects in `state` may still be empty.

@@ -303,7 +303,7 @@ class HeapWalker:
     def _completed(self, obj: Any, description: Description) -> Description:
         """Add what the kind has left out of `description`, or else name it as an omission."""
         description = with_held(obj, description)
-        omission = description.omission or self._referent_check.omission(obj, description)
+        omission = description.omission or self._referent_check.omission_reason(obj, description)
         if description.held and self.uncopyable_held:
             for name in description.held:
                 if reason := self.uncopyable_held.get((description.name, name)):

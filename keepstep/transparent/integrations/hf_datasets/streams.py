@@ -105,9 +105,9 @@ class Stream:
             "progress": self._marks,
         }
 
-    def omission(self) -> str:
-        """After `capture`, return why a restore is already known not to be exact, or ""."""
-        return "" if self.finished else self._rewind[2]
+    def omission_reason(self) -> str | None:
+        """After `capture`, return why a restore is already known not to be exact, or None."""
+        return None if self.finished else self._rewind[2] or None
 
     def restore(self, state: dict[str, Any] | None) -> None:
         if state is None:
@@ -144,7 +144,7 @@ class Stream:
                 cells.write(one, "", state)
 
     def catch_up(self) -> str | None:
-        """Return why the examples after a restore may differ from the lost rank's, or None."""
+        """Wait for nothing, as `resume` has read the examples. Return why they may differ from the lost rank's."""
         doubt = self._doubt or self._rewind[2]
         return f"a streaming dataset may not continue exactly: {doubt}" if doubt else None
 

@@ -45,10 +45,10 @@ class _ConnectionRule(SnapshotRule):
         attributes = tuple((name, getattr(obj, name)) for name in _ATTRIBUTES if hasattr(obj, name))
         return state.path, tuple(state.options.items()), attributes, tuple(state.calls.values())
 
-    def omission(self, obj: JournaledConnection) -> str:
+    def omission_reason(self, obj: JournaledConnection) -> str | None:
         state = obj.keepstep_state
         if state.is_closed or not obj.in_transaction:
-            return ""
+            return None
         add_notice(state.path, _OPEN_TRANSACTION)
         return f"a replacement would lack the uncommitted rows of {state.path}"
 

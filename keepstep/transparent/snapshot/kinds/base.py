@@ -44,7 +44,7 @@ class Description(NamedTuple):
     pages: tuple[bytes, ...] = ()
     native: bool = False
     held: dict[str, Any] | None = None
-    omission: str = ""
+    omission: str | None = None
 
 
 class HeldField(NamedTuple):

@@ -460,7 +460,7 @@ class Ruled(ObjectKind):
         validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
         state = rule.capture(obj)
         native = rule.needs_existing
-        omission = rule.omission(obj)
+        omission = rule.omission_reason(obj)
         return Description(
             "rule",
             type_name(cls),

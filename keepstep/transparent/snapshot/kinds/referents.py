@@ -465,16 +465,16 @@ class ReferentCheck:
     def __init__(self) -> None:
         self._passed: set[object] = set()
 
-    def omission(self, obj: object, description: Description) -> str:
-        """Return what the description leaves out without a reason, or ""."""
+    def omission_reason(self, obj: object, description: Description) -> str | None:
+        """Return what the description leaves out without a reason, or None."""
         if description.kind not in _CHECKED_KINDS or not (referents := gc.get_referents(obj)):
-            return ""
+            return None
         if description.kind == "rule" and type(obj).__dictoffset__:
             referents += cpython.instance_dict(obj).values()
         types = frozenset(map(id, map(type, referents)))
         shape = (id(type(obj)), description.kind, types, min(len(referents), _MAX_COUNTED_REFERENTS))
         if shape in self._passed:
-            return ""
+            return None
         found = unaccounted(obj, description)
         if found and description.kind == "reduced":
             # A type that says how to pickle itself builds its private parts again, but not the script's objects.
@@ -482,6 +482,6 @@ class ReferentCheck:
             found = [(name, referent) for name, referent in found if _leads_to_script(referent, known)]
         if not found:
             self._passed.add(shape)
-            return ""
+            return None
         parts = [f"attribute {name}" if name else type_name(type(referent)) for name, referent in found]
         return f"this {description.name} is captured without its {' and '.join(sorted(set(parts)))}"

@@ -159,11 +159,11 @@ class _TextFiles(SnapshotRule):
         options = obj.encoding, obj.errors, cpython.text_newline(obj), obj.line_buffering, obj.write_through
         return obj.buffer, options, ahead, getattr(obj, "mode", None), _cookie(obj) if ahead else None
 
-    def omission(self, obj: Any) -> str:
+    def omission_reason(self, obj: Any) -> str | None:
         has_unread_input = (
             _standard_stream(obj) == "__stdin__" and not obj.closed and cpython.read_ahead(obj)[0]
         )
-        return "what it has read ahead from the standard input is not captured" if has_unread_input else ""
+        return "what it has read ahead from the standard input is not captured" if has_unread_input else None
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
         if state is None:
