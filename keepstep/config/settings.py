@@ -322,7 +322,7 @@ SETTINGS = (
         parse=parsers.duration,
         metavar="DURATION",
         default_text=f"{WORKER_DEFAULTS.drill_interval_s / 3600:g}h",
-        description="Time between the drills that verify recovery in transparent mode; 0 turns drills off, "
+        description="Least time between the drills that verify recovery in transparent mode; 0 turns drills off, "
         "which leaves recoveries unverified.",
         failover=True,
         worker_field="drill_interval_s",

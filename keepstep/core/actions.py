@@ -67,13 +67,17 @@ class CheckSpare:
 
 @message("StartDrill")
 class StartDrill:
-    """Tell an idle spare to repeat a step of `rank`, which serves it at `address`. It replies with `DrillFinished`."""
+    """Tell an idle spare to repeat a step of `rank`, which serves it at `address`. It replies with `DrillFinished`.
+
+    With `caches_only`, it takes no tensors, and runs the script only to fill the caches of its node.
+    """
 
     worker: int
     drill: int
     rank: int
     address: str
     timeout_s: float = 3600.0
+    caches_only: bool = False
 
 
 @message("Lend")

@@ -1,4 +1,4 @@
-"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS COMMAND...`.
+"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS check|caches COMMAND...`.
 
 It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
 """
@@ -22,13 +22,13 @@ from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 
 
-def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:
+def _install_hooks(rank: int, address: str, reporter: Reporter, *, caches_only: bool) -> None:
     from keepstep.transparent import hooks
 
     def start(backend: str | None) -> hooks.ScriptObserver:
         from keepstep.transparent.drill.runner import DrillRunner
 
-        return DrillRunner(backend, rank, address, reporter)
+        return DrillRunner(backend, rank, address, reporter, caches_only=caches_only)
 
     hooks.install(start)
 
@@ -55,7 +55,8 @@ def _stop_before_contact(reporter: Reporter, contact: guard.ServiceContact) -> N
 
 def main() -> None:
     """Run the drill that `sys.argv` describes."""
-    descriptor, rank, address, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4:]
+    descriptor, rank = map(int, sys.argv[1:3])
+    address, purpose, *command = sys.argv[3:]
     os.set_inheritable(descriptor, False)
     reporter = Reporter(descriptor)
     with contextlib.suppress(OSError):  # if memory runs out, the kernel must choose the drill
@@ -73,7 +74,9 @@ def main() -> None:
     )
     rank_environment.await_final()
     sandbox.wake(rank)
-    bootstrap.after_torch_import(functools.partial(_install_hooks, rank, address, reporter))
+    bootstrap.after_torch_import(
+        functools.partial(_install_hooks, rank, address, reporter, caches_only=purpose == "caches")
+    )
     script_runner.run(command, on_end=functools.partial(_on_script_end, reporter))
 
 

@@ -14,7 +14,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import Drills
+from tests.transparent.harness.drills import Drills, drill_results
 
 SPARE_NODES = ("node2", "node3")
 
@@ -60,6 +60,7 @@ def test_a_replacement_adds_nothing_to_the_caches_of_a_spare_node(tmp_path, sand
     outcome = run_protected(tmp_path, dataclasses.replace(job, nodes=2, spares=2), plan)
 
     assert_equivalent(baseline, outcome)
+    assert drill_results(outcome.run_dir, ("caches",)), outcome.describe()
     for node in SPARE_NODES:
         assert all(any(part in name for name in before[node]) for part in expected), before
         assert entries(homes / node) == before[node]

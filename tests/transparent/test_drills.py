@@ -49,6 +49,7 @@ NOT_DRILLED_HERE = {
     "cached.py": "drilled in test_caches.py",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
+    "drill_costs.py": "drilled in test_drill_costs.py",
     "drill_results.py": "fails its drills on purpose",
     "example-gpt.py": "a plain DDP loop like the other examples; the demo's tests kill it",
     "example-hf_trainer.py": "drilled in test_examples.py",

@@ -171,17 +171,26 @@ class LimitsNoticed(ResentEvent):
 #: - "crashed": the drill's process or script failed, which another attempt might not.
 #: - "skipped": there is no result, for lack of time or memory for example.
 #: - "uses_service": it was stopped before it contacted a service, as any other drill of the rank would be.
+#: - "restored": it was restored, but repeating its steps would have cost too much.
+#: - "warmed_up": its warm-up reached the snapshot, but copying its tensors would have cost too much.
+#: - "cached": the drill has filled its node's caches, which was its only purpose.
 DrillOutcome = Literal[
-    "passed", "unrepeatable", "failed", "unrestorable", "crashed", "skipped", "uses_service"
+    "passed",
+    "unrepeatable",
+    "failed",
+    "unrestorable",
+    "crashed",
+    "skipped",
+    "uses_service",
+    "restored",
+    "warmed_up",
+    "cached",
 ]
 
 
 @message("DrillFinished")
 class DrillFinished(ResentEvent):
-    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why.
-
-    `copied_bytes` is what the rank has copied for it, while it could not train.
-    """
+    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why."""
 
     worker: int
     drill: int
@@ -189,7 +198,17 @@ class DrillFinished(ResentEvent):
     outcome: DrillOutcome
     detail: str = ""
     step: int = 0
-    copied_bytes: int = 0
+
+
+@message("DrillStallCharged")
+class DrillStallCharged(ResentEvent):
+    """For how long all drills so far have kept a worker from training.
+
+    While the worker serves a drill, `total_s` includes the longest stall that the drill may cause.
+    """
+
+    worker: int
+    total_s: float
 
 
 @message("RestoreFailed")

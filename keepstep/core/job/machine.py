@@ -22,6 +22,7 @@ from keepstep.core.events import (
     CensusTaken,
     CheckpointEvent,
     DrillFinished,
+    DrillStallCharged,
     Event,
     ExceptionRaised,
     FailureReported,
@@ -108,7 +109,7 @@ from keepstep.core.job.protection.self_checks import (
     self_check_failed,
     self_check_passed,
 )
-from keepstep.core.job.protection.verification import census_taken, drill_finished
+from keepstep.core.job.protection.verification import census_taken, drill_finished, drill_stall_charged
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.restore import rebuild
 from keepstep.core.job.restoring import awaits_replacement, restore_failed
@@ -255,6 +256,8 @@ class JobMachine:
                 census_taken(state, event)
             case LimitsNoticed():
                 limits_noticed(state, event)
+            case DrillStallCharged():
+                drill_stall_charged(state, event, now_s)
             case DrillFinished():
                 drill_finished(state, event, now_s)
             case RestoreFailed():

@@ -1,9 +1,11 @@
-"""What the census and the drills of a transparent job have found. The rules are in `core.recovery.verification`."""
+"""What the census and the drills of a transparent job have found. The rules are in `core.job.protection.verification`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any
+
+from keepstep.core.drill_budget import JOB_SHARE, DrillBudget
 
 FIRST_RETRY_S = 5.0
 # The results of a drill, as the ledger and `keepstep status` name them.
@@ -14,6 +16,9 @@ PASSED, STEPS_DIFFER, STATE_DIFFERS, CANNOT_RESTORE = (
     "cannot_restore",
 )
 USES_SERVICE = "uses_service"
+RESTORE_ONLY = "restore_only"
+WARM_UP_ONLY = "warm_up_only"
+BUDGET_WAIT = f"the next drill waits, so that drills take at most {JOB_SHARE:.1%} of the job's time"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +29,15 @@ class RunningDrill:
     worker: int
     rank: int
     until_s: float
+    caches_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PartialDrill:
+    """The result of a drill that repeated no steps, and a sentence that says what it checked and why."""
+
+    result: str
+    detail: str
 
 
 @dataclass(slots=True, kw_only=True)
@@ -36,7 +50,8 @@ class Verification:
         addresses: Worker -> where it serves drills.
         traits: Rank -> the traits that it first reported.
         first_ranks: One rank of each kind, for the first drills. Empty until every rank has had a census.
-        restored: The ranks that a drill has restored.
+        restored: The ranks that a drill has restored, and whose steps it has repeated.
+        partial: The ranks that still need such a drill, with the best result that they have had instead.
         drills: How many have been started.
         unrestorable: Rank -> why its latest drill could not restore it.
         not_drilled: Rank -> the service that keeps it from being drilled, as a sentence.
@@ -49,6 +64,7 @@ class Verification:
         cache_attempts: (node, rank) -> how many drills have been started to fill those caches.
         next_cache_drill_s: The earliest time for another such drill.
         cache_drill: The next one's spare and rank. It is chosen again when `cache_drill_key` no longer matches.
+        waits_for_budget: Only the budget holds back a drill that the job needs.
         notices: Limits that workers have reported, which change neither the protection nor the verification.
     """
 
@@ -58,6 +74,7 @@ class Verification:
     traits: dict[int, tuple[str, ...]] = field(default_factory=dict)
     first_ranks: tuple[int, ...] = ()
     restored: set[int] = field(default_factory=set)
+    partial: dict[int, PartialDrill] = field(default_factory=dict)
     drills: int = 0
     drills_passed: int = 0
     unrestorable: dict[int, str] = field(default_factory=dict)
@@ -74,6 +91,8 @@ class Verification:
     next_cache_drill_s: float = 0.0
     cache_drill: tuple[int, int] | None = None
     cache_drill_key: object = None
+    budget: DrillBudget = field(default_factory=DrillBudget)
+    waits_for_budget: bool = False
     notices: list[str] = field(default_factory=list)
 
     def census(self, world_size: int) -> str:
@@ -87,12 +106,18 @@ class Verification:
         return [
             rank
             for rank in self.first_ranks
-            if rank not in self.restored and rank not in self.unrestorable and rank not in self.not_drilled
+            if rank not in self.restored
+            and rank not in self.unrestorable
+            and rank not in self.not_drilled
+            and rank not in self.partial
         ]
 
     def why_unrestorable(self) -> str:
         """Return why a drill has turned protection off, or an empty string."""
         return self.unrestorable[min(self.unrestorable)] if self.unrestorable else ""
+
+    def _least_checked(self) -> PartialDrill:
+        return min(self.partial.values(), key=lambda drill: drill.result == RESTORE_ONLY)
 
     def drill_result(self) -> str | None:
         """Return the worst result that still holds. A pass counts once each kind of rank has had one."""
@@ -102,11 +127,16 @@ class Verification:
             return STATE_DIFFERS if self.state_differs else STEPS_DIFFER
         if self.not_drilled:
             return USES_SERVICE
+        if self.partial:
+            return self._least_checked().result
         return PASSED if self.drills_passed and not self.pending_ranks() else None
 
     def drill(self) -> str:
         """Return "passed", "failed", "skipped" or "pending"."""
-        return {PASSED: "passed", USES_SERVICE: "skipped", None: "pending"}.get(self.drill_result(), "failed")
+        result = self.drill_result()
+        if result in (USES_SERVICE, RESTORE_ONLY, WARM_UP_ONLY):
+            return "skipped"
+        return {PASSED: "passed", None: "pending"}.get(result, "failed")
 
     def doubt(self, world_size: int, *, drills_on: bool) -> str:
         """Return why a recovery would be unverified, or an empty string."""
@@ -119,6 +149,8 @@ class Verification:
             return self.steps_differ
         if self.not_drilled:
             return self.not_drilled[min(self.not_drilled)]
+        if self.partial:
+            return self._least_checked().detail
         if self.census(world_size) == "pending":
             return "no census has passed on every rank yet"
         if self.drill_result() == PASSED:
@@ -127,7 +159,8 @@ class Verification:
             return "drills are turned off (--drill-interval 0)"
         pending = self.pending_ranks() if self.drills_passed else []
         scope = f" for rank{'s' * (len(pending) > 1)} {', '.join(map(str, pending))}" if pending else ""
-        return f"no drill has passed yet{scope} ({self.drill_skipped or 'a drill runs on an idle spare'})"
+        why = "; ".join(filter(None, [self.drill_skipped, BUDGET_WAIT if self.waits_for_budget else None]))
+        return f"no drill has passed yet{scope} ({why or 'a drill runs on an idle spare'})"
 
     def body(self, world_size: int, *, drills_on: bool) -> dict[str, Any]:
         """Return the JSON form that `keepstep status` shows."""
@@ -146,6 +179,7 @@ class Verification:
         """Return what still holds once all ranks have started again. They run the same script."""
         return Verification(
             drills=self.drills,
+            budget=self.budget,
             cached=self.cached,
             notices=self.notices,
             unrestorable=self.unrestorable,
@@ -156,6 +190,10 @@ class Verification:
     def record_drill(self, rank: int, result: str, detail: str) -> None:
         """Apply the result of a drill."""
         self.crashes.pop(rank, None)
+        if result in (RESTORE_ONLY, WARM_UP_ONLY):
+            self._record_partial(rank, PartialDrill(result, detail))
+            return
+        self.partial.pop(rank, None)
         if result == USES_SERVICE:
             self.not_drilled[rank] = detail
             return
@@ -171,6 +209,14 @@ class Verification:
         else:
             self.state_differs = self.state_differs or detail
 
+    def _record_partial(self, rank: int, drill: PartialDrill) -> None:
+        """Such a drill found no fault, so it leaves an earlier pass of the rank or of its kind in force."""
+        if drill.result == RESTORE_ONLY and (rank in self.unrestorable or rank in self.partial):
+            self.unrestorable.pop(rank, None)
+            self.partial[rank] = drill
+        elif rank in self.pending_ranks():
+            self.partial[rank] = drill
+
     def restore(self, body: Any, world_size: int) -> None:
         """Apply a ledger note about a census or a drill."""
         match body["check"], body["outcome"]:
@@ -184,6 +230,9 @@ class Verification:
                 self.traits[int(body["rank"])] = tuple(map(str, body["traits"]))
             case "notice", _:
                 self.notices.append(str(body["detail"]))
+            case "stall", _:
+                self.budget.charge(int(body["worker"]), float(body["total_s"]))
+                self.budget.earlier_age_s = float(body["age_s"])
             case "kinds", _:
                 self.first_ranks = tuple(map(int, body["ranks"]))
             case "drill", outcome:

@@ -7,6 +7,7 @@ import functools
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import torch
@@ -62,6 +63,21 @@ CAPTURED = (
     "it is captured in a CUDA graph",
     "Keep collectives outside the graph. In torchtitan, set training.disable_cuda_graphs.",
 )
+
+
+@dataclass(slots=True)
+class Traffic:
+    """The collectives that a tap would have seen, from which a drill's cost is predicted."""
+
+    collectives: int = 0
+    input_bytes: int = 0
+    output_bytes: int = 0
+
+    def count(self, call: CollectiveCall) -> None:
+        """Add a collective."""
+        self.collectives += 1
+        self.input_bytes += call.input_bytes
+        self.output_bytes += call.output_bytes
 
 
 class Tap:
@@ -123,6 +139,7 @@ class Issuer:
         self.has_untracked_work = False
         self.timed_out: dict[str, str] = {}
         self.tap: Tap | None = None
+        self.traffic = Traffic()
         self.redirected: dict[tuple[int, str], Callable[..., Any]] = {}
         session.groups.any_pending, session.groups.can_retry = lambda: log.pending > 0, self._can_retry
 
@@ -293,6 +310,7 @@ class Issuer:
         for call, name in zip(calls, names, strict=True):
             if (result_key := None if mode is Mode.BUCKET else self._reserve(call)) is not None:
                 observers.append(functools.partial(self._record_outputs, result_key, call))
+            self.traffic.count(call)
             if self.tap is not None:
                 observers.append(
                     functools.partial(self.tap.issued(name, call.name, _sent(call)), call.outputs)
@@ -407,6 +425,7 @@ class Issuer:
         if (key := None if entry.lends or entry.is_bucket else self._reserve(call)) is not None:
             entry.is_reusable = False
             observers.append(functools.partial(_record, self._results, key))
+        self.traffic.count(call)
         if self.tap is not None:
             done = self.tap.issued(entry.channel.name, call.name, _sent(call))
             observers.append(lambda result: done(result.tensors))

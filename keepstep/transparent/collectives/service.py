@@ -47,7 +47,7 @@ from keepstep.transparent.collectives.groups import (
     patch_split_group,
     replace_backends,
 )
-from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
+from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap, Traffic
 from keepstep.transparent.collectives.operations.log import FULL, LATE_TASK, CollectiveLog
 from keepstep.transparent.collectives.operations.results import ResultRenaming, WarmupResultCache
 from keepstep.transparent.collectives.operations.work import PendingWork
@@ -154,6 +154,11 @@ class Collectives:
     @tap.setter
     def tap(self, tap: Tap | None) -> None:
         self._issuer.tap = tap
+
+    def take_traffic(self) -> Traffic:
+        """Return the collectives since the last call."""
+        traffic, self._issuer.traffic = self._issuer.traffic, Traffic()
+        return traffic
 
     # ---- groups ---------------------------------------------------------------------------------
 

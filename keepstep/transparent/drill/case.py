@@ -1,8 +1,9 @@
 """A drill's case: everything that it takes from the rank, and how the rank's `StateServer` offers it.
 
-There are three offers. `NEEDS` says how much memory the rank uses. `START` holds the tensors right after an update, or the rank's mirror if it has no replica, while
-the rank pauses. `SEGMENTS` follows when the rank has run `SEGMENT_COUNT` more segments, and holds the snapshots and
-collectives.
+A drill begins with a note, `CHECK` or `CACHES`, that says how much memory it can use. Three offers follow. `NEEDS` says
+how much memory the rank uses. `START` holds the tensors right after an update, or the rank's mirror if it has no
+replica. `SEGMENTS` holds the drill's plan, the snapshots, and the collectives of the next segments. What the plan's
+scope does not need is left out.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ import json
 import mmap
 import ssl
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
 from keepstep.errors import KeepstepError
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import log
@@ -32,9 +33,7 @@ from keepstep.worker.transfer import (
 )
 
 NEEDS, START, SEGMENTS = "drill/needs", "drill/start", "drill/segments"
-MAX_PAUSE_S = 60.0  # of the rank, while `START` is copied
-# A value that one segment computes may only be used in the next, and so is the update between them.
-SEGMENT_COUNT = 2
+CHECK, CACHES = "drill/check", "drill/caches"
 OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
 COPY_TIMEOUT_S = 600.0
 # The rank's refusal if its two snapshots have different roots. That is common early on, and the drill asks again.
@@ -51,8 +50,12 @@ class NoCaseError(KeepstepError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """The rank's records at two commit points, its tensors after the first, and the collectives in between."""
+    """The rank's records at two commit points, its tensors after the first, and the collectives in between.
 
+    Unless the plan repeats steps, both records are of the same commit point.
+    """
+
+    plan: DrillPlan
     welcome: Welcome
     first: CommitRecord
     last: CommitRecord
@@ -62,15 +65,30 @@ class Case:
 
 
 def pack_segments(
-    step: int, welcome: Welcome, records: Sequence[bytearray], calls: Sequence[DrilledCollective]
+    step: int,
+    plan: DrillPlan,
+    welcome: Welcome,
+    records: Sequence[memoryview],
+    calls: Sequence[DrilledCollective],
 ) -> tuple[TransferManifest, list[memoryview]]:
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
-    index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
+    distinct = {id(output): output for call in calls for output in call.outputs}
+    numbers = {key: number for number, key in enumerate(distinct)}
+    rows = [
+        [call.channel, call.op, call.inputs, [numbers[id(output)] for output in call.outputs]]
+        for call in calls
+    ]
+    index = json.dumps({"scope": plan.scope, "reason": plan.reason, "calls": rows}).encode()
     # The server takes the address of writable buffers only.
-    buffers = [memoryview(part) for part in (bytearray(index), bytearray(codec.encode(welcome)), *records)]
-    buffers += [output for call in calls for output in call.outputs]
-    specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
+    buffers = [memoryview(bytearray(part)) for part in (index, codec.encode(welcome))]
+    buffers += [*records, *distinct.values()]
+    specs = tuple(TensorSpec(str(i), "uint8", (data.nbytes,), data.nbytes) for i, data in enumerate(buffers))
     return TransferManifest(tensors=specs, values=b"", step=step, lineage=""), buffers
+
+
+def pack_no_tensors(step: int) -> tuple[TransferManifest, list[memoryview]]:
+    """Return the `START` offer of a drill that only warms up."""
+    return TransferManifest(tensors=(), values=b"", step=step, lineage=""), []
 
 
 def pack_needs(step: int) -> tuple[TransferManifest, list[memoryview]]:
@@ -83,8 +101,12 @@ def pack_refusal(step: int, reason: str) -> tuple[TransferManifest, list[memoryv
     return TransferManifest(tensors=(), values=reason.encode(), step=step, lineage=_REFUSAL), []
 
 
-def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None) -> Case:
+def download(
+    address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None, *, caches_only: bool = False
+) -> Case:
     """Fetch a fresh case from the rank. Raises NoCaseError, TransferError or RestoreError."""
+    usable_bytes = room.room_bytes() + room.own_bytes(peak=False)
+    notify_source(address, token, CACHES if caches_only else CHECK, usable_bytes, tls=tls)
     for requests_left in reversed(range(MAX_REQUESTS)):
         try:
             manifest, tensors = _fetch(address, token, START, tls)
@@ -99,12 +121,14 @@ def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext
             log(f"asking again: {error}")
             tensors = []
     index, welcome, first, last = map(bytes, buffers[:4])
-    outputs = iter(buffers[4:])
+    contents = json.loads(index)
+    outputs = buffers[4:]
     calls = [
-        DrilledCollective(channel, op, inputs, [next(outputs) for _ in range(count)])
-        for channel, op, inputs, count in json.loads(index)
+        DrilledCollective(channel, op, inputs, [outputs[number] for number in numbers])
+        for channel, op, inputs, numbers in contents["calls"]
     ]
     return Case(
+        plan=DrillPlan(DrillScope(contents["scope"]), contents["reason"]),
         welcome=codec.decode(welcome),
         first=records.decode(first),
         last=records.decode(last),
@@ -119,7 +143,7 @@ def _fetch(
 ) -> tuple[TransferManifest, list[memoryview]]:
     """Download an offer, if that leaves room for this process to grow as large as the rank."""
     manifest, held = fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls), None
-    began_s, size = time.monotonic(), room.mebibytes(manifest.state_bytes)
+    size = mebibytes(manifest.state_bytes)
     try:
         if manifest.lineage == _REFUSAL:
             raise NoCaseError(manifest.values.decode(errors="replace"))
@@ -141,12 +165,6 @@ def _fetch(
         if buffers:
             receive([address], token, key, manifest, buffers, COPY_TIMEOUT_S, threading.Event(), tls=tls)
         held = manifest.step
-    except TransferError as error:
-        if key == START and time.monotonic() - began_s > 0.9 * MAX_PAUSE_S:
-            raise NoCaseError(
-                f"copying its {size} takes longer than the {MAX_PAUSE_S:.0f} s for which a rank may pause"
-            ) from error
-        raise
     finally:
         notify_source(address, token, key, held, tls=tls)  # the rank need not wait any longer
     return manifest, buffers

@@ -158,7 +158,6 @@ class DrillLauncher:
                 outcome=outcome.result,
                 detail=outcome.detail,
                 step=outcome.step,
-                copied_bytes=outcome.copied_bytes,
             )
         )
 
@@ -193,7 +192,8 @@ def _of_exit(status: int | None) -> DrillReport:
 
 def _spawn(order: StartDrill, descriptor: int) -> _DrillProcess:
     original = launch.original()
-    arguments = [str(descriptor), str(order.rank), order.address, *original.command]
+    purpose = "caches" if order.caches_only else "check"
+    arguments = [str(descriptor), str(order.rank), order.address, purpose, *original.command]
     command = [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
         process = _fork(command, log.fileno(), descriptor) or _StartedDrill(

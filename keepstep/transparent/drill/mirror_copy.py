@@ -6,14 +6,14 @@ A drill is no member of the job. So the rank reads its own mirror back, and offe
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
 
 from torch import Tensor
 
 from keepstep.core.types import Lineage
-from keepstep.transparent.drill import room
-from keepstep.transparent.drill.case import NoCaseError
+from keepstep.transparent.drill.stall import StallClock
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
@@ -25,34 +25,63 @@ from keepstep.worker.transfer import TensorSpec, TransferManifest
 _MARK = "mirror"  # in place of the manifest's lineage
 
 
-def export(
-    session: Session, shared: Sequence[str], served: Mapping[str, Tensor]
-) -> tuple[TransferManifest, list[memoryview]] | None:
-    """Return an offer of the mirror that reaches the rank's lineage, or None if there is none.
+@contextlib.contextmanager
+def opened(
+    session: Session, shared: Sequence[str], served: Mapping[str, Tensor], clock: StallClock
+) -> Iterator[MirrorReader | None]:
+    """Yield the mirror that reaches the rank's lineage, or None. Its reads are aborted when the clock runs out.
 
     It includes the `shared` tensors, which come from the rank's `served` ones.
-
-    Raises:
-        NoCaseError: If this node has no room for it.
     """
-    assert session.rank is not None
-    lineage, offer = session.machine.lineage, None
-    for stored in session.mirrors.lookup(session.rank, None):
-        with contextlib.closing(stored), contextlib.suppress(MirrorError):
-            reader = completed(stored, shared, served)
-            entries = list(reader.entries.values())
-            if offer is None and lineage in reachable(reader):
-                size_bytes = sum(entry.size_bytes for entry in entries)
-                if why := room.shortage(size_bytes, "a copy of its mirror", "its node"):
-                    raise NoCaseError(why)
-                specs = tuple(
-                    TensorSpec(one.key, "uint8", (one.size_bytes,), one.size_bytes) for one in entries
-                )
-                position = (lineage.digest, lineage.step, lineage.tail)
-                values = serialization.to_bytes([reader.node, position, [one.meta for one in entries]])
-                manifest = TransferManifest(tensors=specs, values=values, step=lineage.step, lineage=_MARK)
-                offer = manifest, [reader.read(one.key) for one in entries]
-    return offer
+    with contextlib.ExitStack() as stack:
+        mirrors = [
+            stack.enter_context(contextlib.closing(found)) for found in _look_up(session, clock.left_s)
+        ]
+        for stored in mirrors:
+            try:
+                reader = completed(stored, shared, served)
+            except MirrorError:
+                continue
+            if session.machine.lineage in reachable(reader):
+                timer = threading.Timer(clock.left_s, stored.close)
+                timer.name = "keepstep-drill-limit"
+                timer.start()
+                stack.callback(timer.cancel)
+                yield reader
+                return
+        yield None
+
+
+def _look_up(session: Session, timeout_s: float) -> list[MirrorReader]:
+    """Return the rank's mirrors, or none after `timeout_s`. The lookup's own timeouts add up for silent nodes."""
+    rank = session.rank
+    assert rank is not None
+    found: list[MirrorReader] = []
+    thread = threading.Thread(
+        target=lambda: found.extend(session.mirrors.lookup(rank, None)),
+        name="keepstep-drill-lookup",
+        daemon=True,
+    )
+    thread.start()
+    thread.join(timeout_s)
+    return list(found)  # the connections of a late answer close when it is freed
+
+
+def export(
+    reader: MirrorReader, lineage: Lineage, clock: StallClock
+) -> tuple[TransferManifest, list[memoryview]]:
+    """Return an offer of a private copy of an `opened` mirror. Raises MirrorError or StallLimitError."""
+    entries = list(reader.entries.values())
+    buffers = []
+    for entry in entries:
+        try:
+            buffers.append(reader.read(entry.key))
+        finally:
+            clock.check()  # also names the cause of an aborted read
+    specs = tuple(TensorSpec(entry.key, "uint8", (entry.size_bytes,), entry.size_bytes) for entry in entries)
+    position = (lineage.digest, lineage.step, lineage.tail)
+    values = serialization.to_bytes([reader.node, position, [entry.meta for entry in entries]])
+    return TransferManifest(tensors=specs, values=values, step=lineage.step, lineage=_MARK), buffers
 
 
 def is_copy(manifest: TransferManifest) -> bool:

@@ -31,7 +31,6 @@ class DrillReport:
     result: DrillOutcome
     detail: str = ""
     step: int = 0
-    copied_bytes: int = 0
 
     def to_bytes(self) -> bytes:
         """Serialize the outcome."""

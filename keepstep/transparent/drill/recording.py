@@ -6,6 +6,7 @@ import contextlib
 import pickletools
 import re
 import sys
+import time
 import traceback
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -15,17 +16,19 @@ from typing import NoReturn
 import torch
 from torch import Tensor
 
+from keepstep.core.drill_budget import mebibytes
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.operations.scratch import copy_all
-from keepstep.transparent.drill.room import mebibytes
-from keepstep.worker.process import overhead
+from keepstep.transparent.drill.prediction import MIN_COMPARED_BYTES, SEGMENT_COUNT, UsualStep
+from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.worker.tensors.buffers import memory_of
-from keepstep.worker.tensors.checksums import as_bytes, checksums
+from keepstep.worker.tensors.checksums import ROW_BYTES, as_bytes, checksums
 
 #: The functions, as `module.name`, whose collectives carry timings for a log or the answers of a silenced server.
 #: A drill cannot have the rank's inputs for those. Integrations add them.
 UNCOMPARED_SENDERS: set[str] = set()
 
+_COPY_BYTES = 64 << 20  # between two looks at the clock
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)
 
@@ -93,49 +96,114 @@ def _recorded(output: Tensor, parts: Iterator[memoryview]) -> Tensor:
     return torch.sparse_coo_tensor(indices, values, output.shape, check_invariants=False).coalesce()
 
 
+def _content_key(data: Tensor) -> tuple[int, int, int] | None:
+    """Return a key that equal bytes share, computed on their device. None if they are not worth comparing."""
+    size_bytes = data.numel()
+    if size_bytes < MIN_COMPARED_BYTES or data.storage_offset() % 8:
+        return None
+    # A checksum adds up columns, so it misses a value that has moved to another row, as in a mask.
+    rows = data[: size_bytes - size_bytes % ROW_BYTES].view(torch.int64).view(-1, ROW_BYTES // 8)
+    return size_bytes, checksums({"data": data})["data"], hash(bytes(memory_of(rows.sum(1).cpu())))
+
+
 class CollectiveRecorder(Tap):
-    """The tap of a live rank's collectives. It never raises.
+    """The tap of a live rank's collectives. Equal results share one copy. It never raises.
 
     Attributes:
-        failure: Why the recording was abandoned, or an empty string.
+        failure: Why the recording was abandoned, if it was.
     """
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, clock: StallClock, usual: UsualStep) -> None:
         self.calls: list[DrilledCollective] = []
-        self.failure = ""
-        self._limit_bytes = self._left_bytes = limit_bytes
+        self.failure: str | None = None
+        self.kept_bytes = 0
+        self._limit_bytes = limit_bytes
+        self._clock = clock
+        self._usual = usual
+        self._kept: dict[tuple[int, int, int], memoryview] = {}
+        self._began_s = time.monotonic()
+        self._earlier_stall_s = clock.spent_s
+        self._gpu_wait_s = 0.0
+        self._counted_wait_s = 0.0
 
-    @overhead.DRILL
     def issued(self, channel: str, op: str, inputs: Sequence[Tensor]) -> Callable[[Sequence[Tensor]], None]:
         """Record a collective, and return the function that records its outputs."""
         call = DrilledCollective(channel, op, [])
-        if not self.failure:
-            try:
-                call.inputs = _checksums(op, inputs)
-                self.calls.append(call)
-            except Exception as error:
-                self._abandon(f"the inputs of {op} cannot be read: {error}")
+        if self.failure is None:
+            self.calls.append(call)
+            with self._abandoning(op):
+                self._wait_for_gpu(inputs)
+                with self._clock.running():
+                    self._clock.check()
+                    call.inputs = _checksums(op, inputs)
         return lambda outputs: self._completed(call, outputs)
 
-    @overhead.DRILL
     def _completed(self, call: DrilledCollective, outputs: Sequence[Tensor]) -> None:
-        if self.failure:
-            return
-        try:
-            outputs = _dense_parts(outputs)
-            self._left_bytes -= sum(output.nbytes for output in outputs)
-            if self._left_bytes < 0:
-                self._abandon(
-                    f"the results of two steps' collectives need more than the {mebibytes(self._limit_bytes)} of "
-                    "host memory that its node can spare. Give the job more memory"
-                )
-                return
-            call.outputs = [memory_of(as_bytes(output).to("cpu", copy=True)) for output in outputs]
-        except Exception as error:
-            self._abandon(f"the results of {call.op} cannot be copied: {error}")
+        if self.failure is None:
+            with self._abandoning(call.op):
+                self._wait_for_gpu(outputs)
+                with self._clock.running():
+                    call.outputs = [self._keep(as_bytes(part)) for part in _dense_parts(outputs)]
 
-    def _abandon(self, reason: str) -> None:
-        self.failure, self.calls = reason, []
+    def _wait_for_gpu(self, tensors: Sequence[Tensor]) -> None:
+        """Wait for the script's kernels, as reading the tensors would.
+
+        The GPU trains meanwhile, but its computation and communication no longer overlap. So these waits are a stall
+        only as far as the steps have fallen behind their usual pace.
+        """
+        device = next((tensor.device for tensor in tensors if tensor.is_cuda), None)
+        if device is None:
+            return
+        began_s = time.monotonic()
+        torch.cuda.current_stream(device).synchronize()
+        now_s = time.monotonic()
+        self._gpu_wait_s += now_s - began_s
+        steps_done = min(SEGMENT_COUNT, len(self.calls) / max(1, self._usual.traffic.collectives))
+        copying_s = self._clock.spent_s - self._earlier_stall_s - self._counted_wait_s
+        behind_s = now_s - self._began_s - copying_s - steps_done * self._usual.duration_s
+        counted_s = min(self._gpu_wait_s, max(0.0, behind_s))
+        self._clock.add(counted_s - self._counted_wait_s)
+        self._counted_wait_s = counted_s
+
+    def _keep(self, data: Tensor) -> memoryview:
+        """Return a host copy of the bytes, which is an earlier one if that is equal."""
+        self._clock.check()
+        key = _content_key(data)
+        if key is not None and (earlier := self._kept.get(key)) is not None:
+            return earlier
+        self.kept_bytes += data.numel()
+        if self.kept_bytes > self._limit_bytes:
+            raise MemoryError
+        host = torch.empty_like(data, device="cpu")
+        for start in range(0, data.numel(), _COPY_BYTES):
+            self._clock.check()
+            host[start : start + _COPY_BYTES].copy_(data[start : start + _COPY_BYTES])
+        copy = memory_of(host)
+        if key is not None:
+            self._kept[key] = copy
+        return copy
+
+    @contextlib.contextmanager
+    def _abandoning(self, op: str) -> Iterator[None]:
+        """Abandon the recording if the block raises an exception."""
+        try:
+            yield
+        except StallLimitError as error:
+            self.abandon(f"recording its collectives {error}")
+        except MemoryError:
+            self.abandon(
+                f"recording its collectives needs more than the {mebibytes(self._limit_bytes)} of host memory "
+                "that the nodes can spare. Give the job more memory"
+            )
+        except Exception as error:
+            self.abandon(f"its {op} cannot be recorded: {error}")
+
+    def abandon(self, reason: str) -> None:
+        """Record nothing more, and free the memory."""
+        with self._clock.running():
+            self.failure = reason
+            self.calls = []
+            self._kept = {}
 
 
 class Player(Tap):

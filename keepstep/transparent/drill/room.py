@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from keepstep.core.drill_budget import mebibytes
 from keepstep.inputs.host_memory import read_host_memory
 
 
@@ -46,8 +47,3 @@ def own_bytes(*, peak: bool) -> int:
     sizes = {words[0]: int(words[1]) << 10 for words in map(str.split, lines) if words[2:] == ["kB"]}
     shared_bytes = sizes.get("RssFile:", 0) + sizes.get("RssShmem:", 0)
     return max(0, sizes.get("VmHWM:" if peak else "VmRSS:", 0) - shared_bytes)
-
-
-def mebibytes(size_bytes: int) -> str:
-    """Format a size."""
-    return f"{-(-size_bytes >> 20):,} MiB"

@@ -18,6 +18,7 @@ import torch
 import torch._dynamo
 from torch.optim import Optimizer
 
+from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
 from keepstep.transparent import compiler_loading, loaders, sandbox
@@ -26,6 +27,7 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.observable import VALUES, observable_differences
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
+from keepstep.transparent.drill.prediction import SEGMENT_COUNT
 from keepstep.transparent.drill.recording import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
@@ -82,14 +84,16 @@ class DrillSession(TransparentSession):
 class DrillRunner:
     """A `ScriptObserver` that repeats steps of `rank`, which serves them at `address`. It ends the process."""
 
-    def __init__(self, backend: str | None, rank: int, address: str, reporter: Reporter) -> None:
+    def __init__(
+        self, backend: str | None, rank: int, address: str, reporter: Reporter, *, caches_only: bool
+    ) -> None:
+        self._caches_only = caches_only
         self._rank, self._reporter = rank, reporter
         self._identity = identity = Identity.from_environment()
         self._tls = TlsFiles.from_environment()
         self._began_ns = time.time_ns()
         self._case = self._download(address)
-        results = (output for call in self._case.calls for output in call.outputs)
-        self._copied_bytes = sum(data.nbytes for data in (*self._case.tensors, *results))
+        self._cache_steps_left: int | None = None  # once a drill that fills caches has warmed up
         self._player: Player | None = None  # once the snapshot is restored
         self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
         self._process_values: verdict.ProcessValues | None = None
@@ -117,7 +121,13 @@ class DrillRunner:
         records = RecordCodec(identity.token, identity.job, self._rank)
         try:
             with background.unmarked(Path(identity.segment_path).parent, os.getpid()):
-                return case.download(address, identity.token, records, None if tls is None else tls.client())
+                return case.download(
+                    address,
+                    identity.token,
+                    records,
+                    None if tls is None else tls.client(),
+                    caches_only=self._caches_only,
+                )
         except (KeepstepError, OSError, MemoryError) as error:
             self._reporter.finish(DrillReport("skipped", f"no step of rank {self._rank} was copied: {error}"))
 
@@ -138,10 +148,20 @@ class DrillRunner:
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied."""
         with self._guarded():
+            if self._cache_steps_left is not None:
+                self._cache_steps_left -= 1
+                if not self._cache_steps_left:
+                    self._finish("cached", "")
+                self._warm_up.arrive(point)
+                return None
             if self._player is None:
                 self._warm_up.arrive(point)
                 if self._warm_up.obstacles(self._case.first.state):
                     return self._warm_up.continue_towards(point, self._case.first)
+                if self._caches_only:
+                    return self._begin_cache_steps(point)
+                if self._case.plan.scope is DrillScope.WARM_UP:
+                    self._finish("warmed_up", self._case.plan.reason or "")
                 return self._restore(point)
             self._step += 1
             self._script.collectives.await_tasks()
@@ -163,6 +183,7 @@ class DrillRunner:
                     inexact := source.verify(self._script.tensors.mirrored_optimizers())
                 ):
                     self._finish("failed", inexact)
+                self._finish_if_restore_only()
 
     def script_ended(self, *, succeeded: bool) -> None:
         """The script must not end before the comparison."""
@@ -207,7 +228,26 @@ class DrillRunner:
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
+        if self._rebuilding is None:
+            self._finish_if_restore_only()
         return dataclasses.replace(restored, update_due=self._rebuilding is not None)
+
+    def _finish_if_restore_only(self) -> None:
+        """Call when the restore is complete."""
+        if self._case.plan.scope is DrillScope.RESTORE:
+            detail = self._case.plan.reason or ""
+            if self._not_restored:  # only steps could show whether that matters
+                detail += f". Right after the restore, it differs in {verdict.listed(self._not_restored)}"
+            self._finish("restored", detail)
+
+    def _begin_cache_steps(self, point: CommitPoint) -> Restored:
+        """Go on from the snapshot with faked collectives, because later steps may compile other code than the first."""
+        log("the warm-up has ended")
+        self._cache_steps_left = SEGMENT_COUNT
+        sandbox.reveal()
+        restored = self._warm_up.restore(point, self._case.first.state, final=False)
+        self._script.collectives.load_results(b"")
+        return restored
 
     def _check_restore(self) -> None:
         """Compare the objects that the heap's own check leaves to their rules, before any step can change them."""
@@ -280,6 +320,8 @@ class DrillRunner:
         self._finish("unrepeatable", f"{how}. {NONDETERMINISTIC if uncertain else NOT_IN_SNAPSHOT}")
 
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
+        if self._cache_steps_left is not None:
+            result = "cached"  # a step without the rank's tensors may fail, which says nothing about the rank
         # Unlike a replacement, a drill repeats steps long after the rank, which has gone on changing its files.
         if self._player is not None and sandbox.read_after_change(self._began_ns):
             self._met_later_files = True
@@ -293,7 +335,7 @@ class DrillRunner:
                 f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",
             )
         log(f"{result}: {detail}" if detail else result)
-        self._reporter.finish(DrillReport(result, detail, self._case.first.state.step, self._copied_bytes))
+        self._reporter.finish(DrillReport(result, detail, self._case.first.state.step))
 
     @contextlib.contextmanager
     def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:

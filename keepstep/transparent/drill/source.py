@@ -3,33 +3,41 @@
 from __future__ import annotations
 
 import hashlib
+import mmap
 import os
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from keepstep.core import drill_budget
+from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
+from keepstep.core.events import DrillStallCharged
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
-from keepstep.transparent.drill.recording import CollectiveRecorder
+from keepstep.transparent.drill.prediction import SEGMENT_COUNT, RecentSteps, ResultSampler
+from keepstep.transparent.drill.recording import CollectiveRecorder, DrilledCollective
+from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.rebuild import exceeds_replica, is_mirrored, left_to_peers
+from keepstep.wire.chunks import Chunk
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.process import overhead
+from keepstep.worker.mirror.client import MirrorError
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.transfer import StateServer, TransferManifest
-from keepstep.worker.transfer.pinned import Buffer
 
 # A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.
-FIRST_STALL_S, MAX_STALL_S = 2.0, 16.0
-PAUSE_SHARE = 0.05  # the most time that training loses to copies that are too slow to complete
+FIRST_PATIENCE_S, MAX_PATIENCE_S = 2.0, 16.0
+# Work that has twice in a row exceeded its prediction is left out for this long. Once may be an evaluation.
+OVERRUN_PAUSE_S = 86_400.0
 KEEP_OFFER_S = 120.0
 MEMORY_SHARE = 0.5  # of the node's spare memory, for the results of collectives; the drill may be there too
 _POLL_S = 0.05
+_MIN_REPORTED_S = 0.1  # each report is a note in the ledger
 
 
 def traits_of(rank: int, script: ScriptState) -> tuple[str, ...]:
@@ -62,10 +70,41 @@ def _digest(parts: Iterable[str]) -> str:
     return hashlib.blake2b("\n".join(parts).encode(errors="replace"), digest_size=6).hexdigest()
 
 
-@dataclass(slots=True)
-class _Recording:
+def _joined(chunks: Sequence[Chunk]) -> memoryview:
+    """Concatenate the chunks one by one. A single call would keep the GIL from the training thread."""
+    memory = mmap.mmap(-1, sum(len(chunk.data) for chunk in chunks), mmap.MAP_PRIVATE)
+    for chunk in chunks:
+        memory.write(chunk.data)
+    return memoryview(memory)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Drill:
+    """A drill that has announced itself. It may ask for a case several times.
+
+    Attributes:
+        usable_bytes: The host memory to which its process can grow.
+        fixed_plan: Its plan, if that needs no tensors and so no prediction.
+        distinct_bytes: The estimate of a `ResultSampler`, if one has run.
+        recording_limit_bytes: The memory that its latest plan has left for a recording.
+        counted_s: The part of its stall that the worker's total includes.
+    """
+
+    usable_bytes: int
+    fixed_plan: DrillPlan | None
+    clock: StallClock = field(default_factory=StallClock)
+    distinct_bytes: int | None = None
+    recording_limit_bytes: int = 0
+    counted_s: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class _TappedSteps:
+    """The steps after `first`, whose collectives are sampled or recorded."""
+
+    drill: _Drill
     first: CommitRecord
-    recorder: CollectiveRecorder
+    tap: ResultSampler | CollectiveRecorder
     generation: int
     adoptions: int
 
@@ -77,11 +116,19 @@ class DrillSource:
         self._session, self._script, self._rank = session, script, rank
         self._server: StateServer | None = None
         self._record: CommitRecord | None = None
-        self._recording: _Recording | None = None
+        self._drill: _Drill | None = None  # the server's threads replace it
+        self._tapped: _TappedSteps | None = None
+        self._packer: threading.Thread | None = None
+        self._recent_steps = RecentSteps()
         self._copied = threading.Event()
         self._complete = False
-        self._progress_s = self._next_pause_s = 0.0
-        self._stall_s = FIRST_STALL_S
+        self._is_start_offered = False
+        self._progress_s = 0.0
+        self._patience_s = FIRST_PATIENCE_S
+        self._overrun: DrillPlan | None = None  # to which a drill has fallen back
+        self._overrun_until_s = 0.0
+        self._total_stall_s = 0.0
+        self._charged_s = 0.0
         self._constants = constants.SharedConstants(session, rank)
         self._traits: tuple[str, ...] = ()
         self._withdraw_s: float | None = None
@@ -108,135 +155,287 @@ class DrillSource:
     def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
+        self._recent_steps.end_step(self._script.collectives.take_traffic())
         if self._server is None:
             return
         try:
             if record is not None:
                 self._constants.publish(record)
-            if self._recording is not None:
-                self._continue_recording(self._server, self._recording)
+            if (tapped := self._tapped) is not None:
+                with tapped.drill.clock.running():
+                    self._continue_tapping(self._server, tapped)
+                self._settle(tapped.drill)
             elif self._withdraw_s is not None and time.monotonic() > max(
-                self._withdraw_s, self._progress_s + MAX_STALL_S
+                self._withdraw_s, self._progress_s + MAX_PATIENCE_S
             ):
                 self._withdraw(self._server)
         except Exception:
             self._give_up()
 
     def updated(self, *, covered: bool) -> None:
-        """Call right after an update. If a drill is waiting, pause while it copies the tensors.
+        """Call right after an update. If a drill is waiting, serve what its plan needs.
 
         Args:
             covered: Whether the rank's mirror holds this commit point.
         """
         record, self._record = self._record, None
         server = self._server
-        if server is None or record is None or self._recording is not None or not server.awaited(case.START):
+        if server is None or record is None or self._tapped is not None or not server.awaited(case.START):
             return
         if self._script.collectives.saves.any_retained:  # a drill cannot repeat a save
             return
+        drill = self._drill
+        if drill is None or self._is_start_offered or (self._packer is not None and self._packer.is_alive()):
+            return
+        segment = self._session.segment
+        phase = segment.phase
+        segment.enter(Phase.WAITING)
         try:
-            self._withdraw(server)
-            server.withdraw(case.NEEDS)
-            server.offer(case.NEEDS, *case.pack_needs(record.state.step))
-            if time.monotonic() >= self._next_pause_s and self._serve_tensors(
-                server, record, covered=covered
-            ):
-                recorder = CollectiveRecorder(int(MEMORY_SHARE * room.room_bytes()))
-                adoptions = len(self._script.heap.adopted)
-                self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
-                self._script.collectives.tap = recorder
-            else:
-                self._offer_segments(server, case.pack_refusal(record.state.step, case.GAVE_UP))
+            with drill.clock.running():
+                self._serve(server, drill, record, covered=covered)
         except Exception:
             self._give_up()
+        finally:
+            segment.enter(phase)
+        self._settle(drill)
 
-    def _export(
-        self, record: CommitRecord, *, covered: bool
-    ) -> tuple[TransferManifest, Sequence[Buffer]] | None:
-        """Return the tensors from where a recovery would take them, or None if they are not there yet."""
+    # ---- the cost -------------------------------------------------------------------------------
+
+    def _plan(self, drill: _Drill, record: CommitRecord, state_bytes: int) -> DrillPlan | None:
+        """Choose the drill's scope. Returns None if the next steps must be sampled first."""
+        spare_room_bytes = drill.usable_bytes - room.own_bytes(peak=True)
+        room_bytes = max(0, min(room.room_bytes(), spare_room_bytes) - state_bytes)
+        limit_bytes = drill.recording_limit_bytes = int(MEMORY_SHARE * room_bytes)
+        usual = self._recent_steps.usual()
+        plan = drill_budget.plan_drill(state_bytes, usual.volume(drill.distinct_bytes), limit_bytes)
+        if self._overrun is not None and time.monotonic() < self._overrun_until_s:
+            plan = min(plan, self._overrun, key=lambda candidate: candidate.scope)
+        elif plan.scope is DrillScope.RESTORE and drill.distinct_bytes is None:
+            if_all_equal = drill_budget.plan_drill(state_bytes, usual.volume(0), limit_bytes)
+            if if_all_equal.scope is DrillScope.STEPS:
+                self._reserve(drill)
+                self._tap(drill, record, ResultSampler(drill.clock))
+                return None
+        if plan.scope is not DrillScope.WARM_UP:
+            if state_bytes > spare_room_bytes:
+                raise case.NoCaseError(
+                    f"a copy of its tensors needs {mebibytes(state_bytes)} of host memory, but the spare's node has "
+                    f"{mebibytes(max(0, spare_room_bytes))} left beside the script. Give the job more memory"
+                )
+            self._reserve(drill)
+        return plan
+
+    def _fall_back(self, scope: DrillScope, reason: str) -> DrillPlan:
+        """Return the plan of a drill that has exceeded its prediction, and remember that for later ones."""
+        if self._overrun is not None:
+            self._overrun_until_s = time.monotonic() + OVERRUN_PAUSE_S
+        self._overrun = DrillPlan(scope, f"in an earlier drill, {reason}")
+        return DrillPlan(scope, reason)
+
+    def _reserve(self, drill: _Drill) -> None:
+        """Charge the longest stall in advance, since this process may not live to report the real one."""
+        self._charge(self._total_stall_s - drill.counted_s + drill_budget.MAX_STALL_S)
+
+    def _settle(self, drill: _Drill) -> None:
+        """Charge the measured stall, unless it still grows."""
+        if self._tapped is None:
+            # A clock that ran far beyond the limit has timed a hang or a recovery.
+            spent_s = min(drill.clock.spent_s, 2 * drill_budget.MAX_STALL_S)
+            self._total_stall_s += spent_s - drill.counted_s
+            drill.counted_s = spent_s
+            self._charge(self._total_stall_s)
+
+    def _charge(self, total_s: float) -> None:
+        if abs(total_s - self._charged_s) >= _MIN_REPORTED_S:
+            self._charged_s = total_s
+            self._session.link.send(DrillStallCharged(worker=self._session.worker, total_s=total_s))
+
+    # ---- the tensors ----------------------------------------------------------------------------
+
+    def _serve(self, server: StateServer, drill: _Drill, record: CommitRecord, *, covered: bool) -> None:
+        step = record.state.step
+        self._withdraw(server)
+        server.withdraw(case.NEEDS)
+        server.offer(case.NEEDS, *case.pack_needs(step))
+        self._copied.clear()
+        try:
+            plan = drill.fixed_plan or self._serve_tensors(server, drill, record, covered=covered)
+        except (case.NoCaseError, MirrorError) as error:
+            self._offer(server, case.START, case.pack_refusal(step, str(error)))
+            return
+        except StallLimitError as error:
+            drill.fixed_plan = self._fall_back(DrillScope.WARM_UP, f"copying its tensors {error}")
+            plan = None  # the drill still waits, or asks again
+        if plan is None:
+            self._offer(server, case.SEGMENTS, case.pack_refusal(step, case.GAVE_UP))
+        elif plan.scope is DrillScope.STEPS:
+            recorder = CollectiveRecorder(
+                drill.recording_limit_bytes, drill.clock, self._recent_steps.usual()
+            )
+            self._tap(drill, record, recorder)
+        else:
+            if plan.scope is DrillScope.WARM_UP:
+                self._offer(server, case.START, case.pack_no_tensors(step))
+            self._start_packing(server, plan, record, record, [])
+
+    def _serve_tensors(
+        self, server: StateServer, drill: _Drill, record: CommitRecord, *, covered: bool
+    ) -> DrillPlan | None:
+        """Plan the drill, and serve the tensors from where a recovery would take them, if the plan needs them.
+
+        Returns:
+            The plan, or None if the drill must be served at a later step.
+        """
+        if drill.clock.spent_s > drill_budget.STOP_AT_S / 2:
+            raise case.NoCaseError(
+                f"its earlier attempts have stalled the job for {drill.clock.spent_s:.0f} s"
+            )
         session, tensors = self._session, self._script.tensors
         needs_mirror = tensors.peers.is_alone or exceeds_replica(record.state.tensors)
-        if not (needs_mirror and session.directory.mirror_node(self._rank)):
-            own = tensors.peers.own
-            private = None if own is None else self._constants.private(record, own["ranks"])
-            return None if private is None else constants.without(tensors.export(), private)
+        if needs_mirror and session.directory.mirror_node(self._rank):
+            return self._serve_mirror(server, drill, record) if covered else None
+        own = tensors.peers.own
+        if own is None or (private := self._constants.private(record, own["ranks"])) is None:
+            return None
+        manifest, buffers = constants.without(tensors.export(), private)
+        plan = self._plan(drill, record, manifest.state_bytes)
+        if plan is None or plan.scope is DrillScope.WARM_UP:
+            return plan
+        server.offer(case.START, manifest, buffers)
         try:
-            with tensors.served_tensors() as served:
-                if served is None or not covered:
-                    return None
-                return mirror_copy.export(session, left_to_peers(record.state.tensors), served.pieces)
-        except case.NoCaseError as error:
-            return case.pack_refusal(session.machine.step_count, str(error))
-
-    @overhead.DRILL
-    def _serve_tensors(self, server: StateServer, record: CommitRecord, *, covered: bool) -> bool:
-        session, generation = self._session, self._session.generation_number
-        self._copied.clear()
-        phase = session.segment.phase
-        session.segment.enter(Phase.WAITING)
-        try:
-            if (offer := self._export(record, covered=covered)) is None:
-                return False
-            server.offer(case.START, *offer)
-            began_s = self._progress_s = time.monotonic()
-            while not self._copied.wait(_POLL_S):
-                now_s = time.monotonic()
-                if session.interrupted or session.generation_number != generation:
-                    return False
-                if now_s - began_s > case.MAX_PAUSE_S:
-                    self._next_pause_s = now_s + case.MAX_PAUSE_S / PAUSE_SHARE
-                    return False
-                if now_s - self._progress_s > self._stall_s:
-                    self._stall_s = min(2 * self._stall_s, MAX_STALL_S)
-                    return False
-            return self._complete
+            return plan if self._await_copy(drill.clock) else None
         finally:
             server.withdraw(case.START)
-            session.segment.enter(phase)
 
-    @overhead.DRILL
-    def _continue_recording(self, server: StateServer, recording: _Recording) -> None:
-        record, step = self._record, recording.first.state.step
-        if record is None:
-            refusal = "a step could not be captured"
-        elif self._script.collectives.saves.any_retained:
-            refusal = "the script began an asynchronous save"
-        elif recording.generation != self._session.generation_number:
-            refusal = "the job was interrupted"
-        elif is_mirrored(record.state.tensors) != is_mirrored(recording.first.state.tensors):
-            refusal = "the rank gained or lost its mirror"
-        elif recording.adoptions != len(self._script.heap.adopted):
-            refusal = case.ADOPTED_MEANWHILE
-        elif not (refusal := recording.recorder.failure) and record.state.step < step + case.SEGMENT_COUNT:
-            return
-        self._recording = self._script.collectives.tap = None
-        offer = (
-            case.pack_refusal(step, refusal) if refusal or record is None else self._pack(recording, record)
+    def _serve_mirror(self, server: StateServer, drill: _Drill, record: CommitRecord) -> DrillPlan | None:
+        session, shared = self._session, left_to_peers(record.state.tensors)
+        with self._script.tensors.served_tensors() as served:
+            if served is None:
+                return None
+            with mirror_copy.opened(session, shared, served.pieces, drill.clock) as reader:
+                if reader is None:
+                    return None
+                size_bytes = sum(entry.size_bytes for entry in reader.entries.values())
+                plan = self._plan(drill, record, size_bytes)
+                if plan is None or plan.scope is DrillScope.WARM_UP:
+                    return plan
+                if why := room.shortage(size_bytes, "a copy of its mirror", "its node"):
+                    raise case.NoCaseError(why)
+                # Training does not change this copy, so the rank need not wait for its download.
+                self._offer(
+                    server, case.START, mirror_copy.export(reader, session.machine.lineage, drill.clock)
+                )
+                return plan
+
+    def _await_copy(self, clock: StallClock) -> bool:
+        """Pause while the drill copies live tensors. Returns whether it has them all, or raises StallLimitError."""
+        session, generation = self._session, self._session.generation_number
+        self._progress_s = time.monotonic()
+        while not self._copied.wait(_POLL_S):
+            if session.interrupted or session.generation_number != generation:
+                return False
+            clock.check()
+            if time.monotonic() - self._progress_s > self._patience_s:
+                self._patience_s = min(2 * self._patience_s, MAX_PATIENCE_S)
+                return False
+        return self._complete
+
+    # ---- the steps ------------------------------------------------------------------------------
+
+    def _tap(self, drill: _Drill, record: CommitRecord, tap: ResultSampler | CollectiveRecorder) -> None:
+        self._tapped = _TappedSteps(
+            drill=drill,
+            first=record,
+            tap=tap,
+            generation=self._session.generation_number,
+            adoptions=len(self._script.heap.adopted),
         )
-        self._offer_segments(server, offer)
+        self._script.collectives.tap = tap
 
-    def _offer_segments(self, server: StateServer, offer: tuple[TransferManifest, list[memoryview]]) -> None:
-        self._withdraw_s = time.monotonic() + KEEP_OFFER_S
-        server.offer(case.SEGMENTS, *offer)
+    def _continue_tapping(self, server: StateServer, tapped: _TappedSteps) -> None:
+        record, first, tap = self._record, tapped.first, tapped.tap
+        rejection = self._why_unusable(tapped)
+        if rejection is None and record is not None and record.state.step < first.state.step + SEGMENT_COUNT:
+            return
+        self._tapped = self._script.collectives.tap = None
+        if isinstance(tap, ResultSampler):
+            tapped.drill.distinct_bytes = tap.distinct_bytes() if rejection is None else None
+        elif rejection is not None:
+            tap.abandon(rejection)
+            self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, rejection))
+        elif tap.failure is not None:
+            self._start_packing(server, self._fall_back(DrillScope.RESTORE, tap.failure), first, first, [])
+        else:
+            assert record is not None
+            self._overrun = None
+            self._start_packing(server, DrillPlan(DrillScope.STEPS), first, record, tap.calls)
 
-    def _pack(self, recording: _Recording, last: CommitRecord) -> tuple[TransferManifest, list[memoryview]]:
-        identity, step = self._session.identity, recording.first.state.step
-        # Only the first record is restored. Its route may hold hundreds of megabytes.
-        records = (recording.first, CommitRecord(last.state, WarmupRoute()))
+    def _why_unusable(self, tapped: _TappedSteps) -> str | None:
+        """Return why no drill can repeat the steps up to this commit point, or None if one can."""
+        if self._record is None:
+            return "a step could not be captured"
+        if self._script.collectives.saves.any_retained:
+            return "the script began an asynchronous save"
+        if tapped.generation != self._session.generation_number:
+            return "the job was interrupted"
+        if is_mirrored(self._record.state.tensors) != is_mirrored(tapped.first.state.tensors):
+            return "the rank gained or lost its mirror"
+        if tapped.adoptions != len(self._script.heap.adopted):
+            return case.ADOPTED_MEANWHILE
+        has_lost_copy = self._copied.is_set() and not self._complete
+        is_recording = isinstance(tapped.tap, CollectiveRecorder)
+        return case.GAVE_UP if tapped.drill is not self._drill or (is_recording and has_lost_copy) else None
+
+    # ---- the offers -----------------------------------------------------------------------------
+
+    def _start_packing(
+        self,
+        server: StateServer,
+        plan: DrillPlan,
+        first: CommitRecord,
+        last: CommitRecord,
+        calls: Sequence[DrilledCollective],
+    ) -> None:
+        """Offer `SEGMENTS` from another thread. Records do not change, and a route may hold gigabytes."""
+
+        def pack() -> None:
+            try:
+                self._offer(server, case.SEGMENTS, self._pack(plan, first, last, calls))
+            except Exception as error:
+                reason = f"its snapshots cannot be served: {error!r}"
+                self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, reason))
+
+        self._packer = threading.Thread(target=pack, name="keepstep-drill-pack", daemon=True)
+        self._withdraw_s = None
+        self._packer.start()
+
+    def _pack(
+        self, plan: DrillPlan, first: CommitRecord, last: CommitRecord, calls: Sequence[DrilledCollective]
+    ) -> tuple[TransferManifest, list[memoryview]]:
+        identity, step = self._session.identity, first.state.step
+        records = (first, CommitRecord(last.state, WarmupRoute()))  # only the first is restored
         encoded = [RecordCodec(identity.token, identity.job, self._rank).encode(record) for record in records]
         size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
         if why := room.shortage(size_bytes, "a copy of its snapshots", "its node"):
             return case.pack_refusal(step, why)
-        joined = [bytearray().join(chunk.data for chunk in chunks) for chunks in encoded]
-        return case.pack_segments(step, self._session.link.welcome, joined, recording.recorder.calls)
+        return case.pack_segments(step, plan, self._session.link.welcome, list(map(_joined, encoded)), calls)
+
+    def _offer(self, server: StateServer, key: str, offer: tuple[TransferManifest, list[memoryview]]) -> None:
+        """Make an offer that lasts while the rank trains."""
+        self._withdraw_s = time.monotonic() + KEEP_OFFER_S
+        if key == case.START:
+            self._is_start_offered = True
+        server.offer(key, *offer)
 
     def _withdraw(self, server: StateServer) -> None:
         self._withdraw_s = None
+        self._is_start_offered = False
+        server.withdraw(case.START)
         server.withdraw(case.SEGMENTS)
 
     def _give_up(self) -> None:
         self._session.log(f"cannot serve a drill:\n{traceback.format_exc()}")
-        self._recording = self._script.collectives.tap = None
+        self._tapped = self._script.collectives.tap = None
         server, self._server = self._server, None
         if server is not None:  # closing waits for its connections
             threading.Thread(target=server.close, name="keepstep-drill-close", daemon=True).start()
@@ -247,11 +446,17 @@ class DrillSource:
         self._progress_s = time.monotonic()
 
     def _on_note(self, key: str, held: int | None) -> None:
+        if (server := self._server) is None:
+            return
+        if key == case.SEGMENTS:
+            server.withdraw(case.SEGMENTS)
+            return
+        # Otherwise a new drill, or one that asks again at once, could get the manifest of the old offer.
+        server.withdraw(case.START)
+        self._is_start_offered = False
         if key == case.START:
-            # Otherwise a drill that asks again at once could get the manifest of this offer, time after time.
-            if (server := self._server) is not None:
-                server.withdraw(case.START)
             self._complete = held is not None
             self._copied.set()
         else:
-            self._withdraw_s = 0.0
+            fixed_plan = DrillPlan(DrillScope.WARM_UP) if key == case.CACHES else None
+            self._drill = _Drill(usable_bytes=held or 0, fixed_plan=fixed_plan)

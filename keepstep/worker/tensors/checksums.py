@@ -18,9 +18,9 @@ from torch import Tensor
 from keepstep.worker.tensors.tensor_bytes import device_bytes
 
 _COLUMNS = 509  # prime, so that faults at power-of-two strides fall into different columns
-_ROW_BYTES = 8 * _COLUMNS
+ROW_BYTES = 8 * _COLUMNS
 _BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and more at half of it
-_CHUNK_BYTES = 16384 * _ROW_BYTES  # bounds the copy of an unaligned tensor
+_CHUNK_BYTES = 16384 * ROW_BYTES  # bounds the copy of an unaligned tensor
 _BATCH_BYTES = 32 << 20  # on a GPU, small tensors are packed: launching a kernel takes longer than running it
 
 
@@ -59,7 +59,7 @@ def as_bytes(tensor: Tensor) -> Tensor:
 
 def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
     """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
-    rows = torch.zeros(count, _ROW_BYTES, dtype=torch.uint8, device=device)
+    rows = torch.zeros(count, ROW_BYTES, dtype=torch.uint8, device=device)
     batches: defaultdict[torch.dtype, dict[int, Tensor]] = defaultdict(dict)
     batched_bytes = 0
     for index, tensor in zip(range(count), tensors, strict=True):
@@ -68,7 +68,7 @@ def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device
             continue
         if tensor.nbytes:
             batches[tensor.dtype][index] = tensor
-        batched_bytes += tensor.nbytes + _ROW_BYTES
+        batched_bytes += tensor.nbytes + ROW_BYTES
         if batched_bytes > _BATCH_BYTES:
             batched_bytes = 0
             while batches:
@@ -85,11 +85,11 @@ def _sum_batch(batch: dict[int, Tensor], rows: Tensor) -> None:
     first = next(iter(batch.values()))
     sizes = [tensor.nbytes for tensor in batch.values()]
     try:
-        zeros = first.new_zeros(_ROW_BYTES // first.itemsize)
-        padding = {size: zeros[: -size % _ROW_BYTES // first.itemsize] for size in set(sizes)}
+        zeros = first.new_zeros(ROW_BYTES // first.itemsize)
+        padding = {size: zeros[: -size % ROW_BYTES // first.itemsize] for size in set(sizes)}
         padded = [one for tensor in batch.values() for one in (tensor, padding[tensor.nbytes])]
         words = torch._utils._flatten_dense_tensors(padded).view(torch.uint8).view(torch.int64)
-        counts = torch.tensor([-(-size // _ROW_BYTES) for size in sizes], device="cpu")
+        counts = torch.tensor([-(-size // ROW_BYTES) for size in sizes], device="cpu")
         owners = torch.tensor(list(batch), device="cpu").repeat_interleave(counts).pin_memory()
         owners = owners.to(rows.device, non_blocking=True)
         rows.view(torch.int64).index_add_(0, owners, words.view(len(owners), _COLUMNS))
@@ -100,10 +100,10 @@ def _sum_batch(batch: dict[int, Tensor], rows: Tensor) -> None:
 
 def _sum_columns(data: Tensor, row: Tensor) -> None:
     size = data.numel()
-    if size < _ROW_BYTES:
+    if size < ROW_BYTES:
         row[:size] = data
         return
-    if tail := size % _ROW_BYTES:
+    if tail := size % ROW_BYTES:
         row[:tail] = data[size - tail :]
     sums = row.view(torch.int64)
     for start in range(0, size - tail, _CHUNK_BYTES):

@@ -22,11 +22,11 @@ STEPS_PER_DRILL = 3
 ASKS_AGAIN_S = 1.5  # a connected drill that has slept for this long needs more steps
 
 
-def drill_results(run_dir: Path) -> list[dict]:
+def drill_results(run_dir: Path, checks: tuple[str, ...] = ("drill",)) -> list[dict]:
     """Return the ledger's notes of the drills that had a result."""
     with LedgerReader(run_dir / "ledger.sqlite") as ledger:
         notes = [entry.value() for entry in ledger.entries() if entry.kind == "note"]
-    return [note for note in notes if note.get("check") == "drill"]
+    return [note for note in notes if note.get("check") in checks]
 
 
 def waiting_drill(run_dir: Path) -> int | None:
@@ -89,7 +89,8 @@ class Drills:
         while step >= self._until_step:
             status = status_of(RunDirectory(run_dir))
             protection, verification = status["protection"], status["verification"]
-            if len(drill_results(run_dir)) >= self.count and not verification["drill_pending_ranks"]:
+            results = drill_results(run_dir, ("drill", "caches"))
+            if len(results) >= self.count and not verification["drill_pending_ranks"]:
                 return True
             if (drill := waiting_drill(run_dir)) is None:
                 asleep_s = 0.0

@@ -6,33 +6,38 @@ turns protection off until another one can. A failure is then still given to a s
 A rank whose drill was stopped before it contacted a service is not drilled again, and leaves the job unverified.
 
 A drill also fills the download and compiler caches of its node, so every node with a spare gets its own drills.
+Every drill waits for room in the budget of `core.drill_budget`. One that repeats no steps never verifies the job.
 """
 
 from __future__ import annotations
 
+import math
+from dataclasses import dataclass
 from typing import Any
 
 from keepstep.core.actions import StartDrill
-from keepstep.core.events import CensusTaken, DrillFinished
+from keepstep.core.drill_budget import CACHE_DRILL_STALL_S, MAX_STALL_S, PERIODIC_PART
+from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged
 from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.verification import (
+    BUDGET_WAIT,
     CANNOT_RESTORE,
     FIRST_RETRY_S,
     PASSED,
+    RESTORE_ONLY,
     STATE_DIFFERS,
     STEPS_DIFFER,
     USES_SERVICE,
+    WARM_UP_ONLY,
     RunningDrill,
 )
 
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
-BYTES_PER_INTERVAL = 4 << 30  # at 1.2 GB/s, copying this much takes 0.1% of the default hour
 MAX_KINDS = 16  # the first drills run back to back
 KIND_TRAITS = 3  # further traits only tell which ranks need the same cache entries
-CACHE_DRILL_BYTES_PER_S = 12e6  # at 1.2 GB/s, the copies for drills that fill caches take 1% of the time
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
     "passed": PASSED,
@@ -40,7 +45,17 @@ _RESULTS = {
     "failed": STATE_DIFFERS,
     "unrestorable": CANNOT_RESTORE,
     "uses_service": USES_SERVICE,
+    "restored": RESTORE_ONLY,
+    "warmed_up": WARM_UP_ONLY,
 }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _NextDrill:
+    due_s: float
+    spare: int
+    rank: int
+    caches_only: bool = False
 
 
 def census_taken(state: JobState, event: CensusTaken) -> None:
@@ -116,14 +131,29 @@ def _choose_first_ranks(state: JobState) -> None:
         )
 
 
+def drill_stall_charged(state: JobState, event: DrillStallCharged, now_s: float) -> None:
+    """Charge the budget. The rank reports this, because a drill that fails may report nothing."""
+    budget = state.verification.budget
+    is_valid = state.transparent and event.worker in state.members.workers and 0 <= event.total_s < math.inf
+    if is_valid and budget.charged_s.get(event.worker) != event.total_s:
+        budget.start(now_s)
+        budget.charge(event.worker, event.total_s)
+        _note(
+            state, "stall", "charged", worker=event.worker, total_s=event.total_s, age_s=budget.age_s(now_s)
+        )
+
+
 def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     """Record a drill's result. A bad one also counts if an earlier controller started the drill."""
     found, detail = state.verification, event.detail[:MAX_DETAIL_CHARS].rstrip(".")
     running, result = found.running, _RESULTS.get(event.outcome)
-    if result == USES_SERVICE and event.rank in found.unrestorable:
+    if result in (USES_SERVICE, WARM_UP_ONLY) and event.rank in found.unrestorable:
         result = None  # only a further drill of this rank can turn protection on again
     awaited = running is not None and (running.number, running.worker) == (event.drill, event.worker)
-    if not state.transparent or (not awaited and result in (PASSED, None)):
+    if not state.transparent or (not awaited and result in (PASSED, RESTORE_ONLY, WARM_UP_ONLY, None)):
+        return
+    if awaited and running is not None and running.caches_only and result != CANNOT_RESTORE:
+        _cache_drill_finished(state, event, detail, now_s)
         return
     if event.outcome == "crashed":
         found.crashes[event.rank] = found.crashes.get(event.rank, 0) + 1
@@ -138,12 +168,13 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         return
     if result == USES_SERVICE:
         _record_service(state, event, detail)
+    elif result in (RESTORE_ONLY, WARM_UP_ONLY):
+        _record_partial(state, event, result, detail)
     else:
         _record_result(state, event, result, detail)
     if not awaited:
         return
     found.running, found.drill_skipped = None, ""
-    found.next_cache_drill_s = now_s + event.copied_bytes / CACHE_DRILL_BYTES_PER_S
     if found.pending_ranks():
         found.next_drill_s, found.retry_s = now_s, FIRST_RETRY_S
     elif result == CANNOT_RESTORE:
@@ -151,8 +182,36 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         _retry_later(state, "", now_s)
     else:
         found.retry_s = FIRST_RETRY_S
-        interval_s = state.config.drill_interval_s * max(1.0, event.copied_bytes / BYTES_PER_INTERVAL)
-        found.next_drill_s = now_s + (0.0 if found.unrestorable else interval_s)
+        found.next_drill_s = now_s + (0.0 if found.unrestorable else state.config.drill_interval_s)
+
+
+def _cache_drill_finished(state: JobState, event: DrillFinished, detail: str, now_s: float) -> None:
+    """Such a drill computes with faked results, so its crash says nothing about a recovery."""
+    if event.outcome != "cached":
+        state.log(f"a spare could not fill its node's caches for rank {event.rank}: {detail}", "warning")
+        _retry_later(state, detail, now_s)
+        return
+    state.verification.running = None
+    place = _record_caches(state, event.worker, event.rank)
+    _note(state, "caches", "filled", drill=event.drill, rank=event.rank, **place)
+
+
+def _record_partial(state: JobState, event: DrillFinished, result: str, detail: str) -> None:
+    """Persist and log what a drill without steps has checked. It has not filled the caches for those steps."""
+    found, rank = state.verification, event.rank
+    was_unrestorable = bool(found.unrestorable)
+    checked = {
+        RESTORE_ONLY: f"only the restore of rank {rank} at step {event.step}, and repeated no steps",
+        WARM_UP_ONLY: f"only the warm-up of rank {rank}, and not its restore",
+    }[result]
+    text = f"a drill checked {checked}: {detail}"
+    found.record_drill(rank, result, text)
+    _note(
+        state, "drill", "skipped", drill=event.drill, rank=rank, step=event.step, result=result, detail=text
+    )
+    state.log(f"{text}. {_CONSEQUENCE}" if rank in found.partial else text)
+    if was_unrestorable:
+        _log_if_restorable(state, rank)
 
 
 def _record_service(state: JobState, event: DrillFinished, detail: str) -> None:
@@ -198,7 +257,12 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
         state.log(f"{text}. {_CONSEQUENCE}", "error")
     elif result == STEPS_DIFFER and before != STEPS_DIFFER and found.steps_differ == text:
         state.log(f"{text}. Failures are recovered and no step is lost; recoveries are unverified")
-    if was_unrestorable and not found.unrestorable:
+    if was_unrestorable:
+        _log_if_restorable(state, rank)
+
+
+def _log_if_restorable(state: JobState, rank: int) -> None:
+    if not state.verification.unrestorable:
         still = protection(state)
         outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
         state.log(f"a drill has now restored rank {rank}; {outcome}")
@@ -219,24 +283,43 @@ def advance_drills(state: JobState, now_s: float) -> None:
         return
     if not _may_drill(state):
         return
+    found.budget.start(now_s)
     if found.next_drill_s is None:
-        urgent = found.pending_ranks() or found.unrestorable or not found.restored
-        found.next_drill_s = now_s + (0.0 if urgent else state.config.drill_interval_s)
-    if now_s < _due_s(state) or (rank := _next_rank(state)) is None:
-        return
+        is_due = _is_urgent(state) or not (found.restored or found.partial)
+        found.next_drill_s = now_s + (0.0 if is_due else state.config.drill_interval_s)
+    wait_s = found.budget.affordable_at_s(MAX_STALL_S) - now_s if _is_urgent(state) else 0.0
+    if wait_s > 0 and not found.waits_for_budget:
+        spent = f"drills have stalled the job for {found.budget.spent_s:.0f} s"
+        state.log(f"{spent}; {BUDGET_WAIT}. It can start in {wait_s / 3600:.1f} h")
+    found.waits_for_budget = wait_s > 0
+    if due := [drill for drill in _next_drills(state) if drill.due_s <= now_s]:
+        _start_drill(state, due[0], now_s)
+
+
+def _start_drill(state: JobState, drill: _NextDrill, now_s: float) -> None:
     assert state.newest is not None
-    spare = state.spares()[-1]  # the last one that a recovery would take
-    if (cache_drill := _cache_drill(state)) is not None:
-        spare, rank = state.members.workers[cache_drill[0]], cache_drill[1]
-        found.cache_attempts[spare.node, rank] = found.cache_attempts.get((spare.node, rank), 0) + 1
+    found, timeout_s = state.verification, state.config.setup_timeout_s
+    if drill.caches_only:
+        place = (state.members.workers[drill.spare].node, drill.rank)
+        found.cache_attempts[place] = found.cache_attempts.get(place, 0) + 1
     found.drills += 1
-    timeout_s = state.config.setup_timeout_s
     found.running = RunningDrill(
-        number=found.drills, worker=spare.number, rank=rank, until_s=now_s + timeout_s
+        number=found.drills,
+        worker=drill.spare,
+        rank=drill.rank,
+        until_s=now_s + timeout_s,
+        caches_only=drill.caches_only,
     )
-    address = found.addresses[state.newest.ranks[rank]]
+    address = found.addresses[state.newest.ranks[drill.rank]]
     state.actions.append(
-        StartDrill(worker=spare.number, drill=found.drills, rank=rank, address=address, timeout_s=timeout_s)
+        StartDrill(
+            worker=drill.spare,
+            drill=found.drills,
+            rank=drill.rank,
+            address=address,
+            timeout_s=timeout_s,
+            caches_only=drill.caches_only,
+        )
     )
 
 
@@ -247,24 +330,36 @@ def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
         return [found.running.until_s]
     if found.next_drill_s is None:
         return []
-    # A drill that is overdue and cannot start waits for an event, such as a spare becoming idle.
-    due_s = _due_s(state)
-    is_awaited = due_s > now_s or (_may_drill(state) and _next_rank(state) is not None)
-    return [due_s] if is_awaited else []
+    if not _may_drill(state):  # an overdue drill waits for an event, such as a spare becoming idle
+        return [found.next_drill_s] if found.next_drill_s > now_s else []
+    return [drill.due_s for drill in _next_drills(state)]
 
 
-def _due_s(state: JobState) -> float:
-    found = state.verification
+def _is_urgent(state: JobState) -> bool:
+    """Return whether a rank waits for its first drill, or for one that turns protection on again."""
+    return bool(state.verification.unrestorable or state.verification.pending_ranks())
+
+
+def _next_drills(state: JobState) -> list[_NextDrill]:
+    """Return the next drill that fills caches and the next that checks a rank, if any. Needs `_may_drill`."""
+    found, is_urgent = state.verification, _is_urgent(state)
     assert found.next_drill_s is not None
-    if found.drill_skipped or _cache_drill(state) is None:
-        return found.next_drill_s
-    return min(found.next_drill_s, found.next_cache_drill_s)
+    drills = []
+    if (not is_urgent or found.waits_for_budget) and (cache_drill := _cache_drill(state)) is not None:
+        spare, uncached_rank = cache_drill
+        due_s = max(found.next_cache_drill_s, found.budget.affordable_at_s(CACHE_DRILL_STALL_S))
+        drills.append(_NextDrill(due_s=due_s, spare=spare, rank=uncached_rank, caches_only=True))
+    if (is_urgent or not found.state_differs) and (rank := _next_rank(state)) is not None:
+        spare = state.spares()[-1].number  # the last one that a recovery would take
+        affordable_s = found.budget.affordable_at_s(MAX_STALL_S, 1.0 if is_urgent else PERIODIC_PART)
+        drills.append(_NextDrill(due_s=max(found.next_drill_s, affordable_s), spare=spare, rank=rank))
+    return drills
 
 
 def _cache_drill(state: JobState) -> tuple[int, int] | None:
-    """Return a spare, and a rank whose cache entries its node lacks. Drills that verify the job come first."""
+    """Return a spare, and a rank whose cache entries its node lacks."""
     found = state.verification
-    if state.newest is None or not found.first_ranks or found.unrestorable or found.pending_ranks():
+    if state.newest is None or not found.first_ranks or found.unrestorable:
         return None
     spares = {spare.node: spare.number for spare in state.spares()}
     key = (spares, found.drills, state.newest.number)
@@ -316,6 +411,10 @@ def _next_rank(state: JobState) -> int | None:
     ranks = pending or sorted(found.unrestorable) or range(len(workers))
     # A rank whose drills have no result must not hold up the others.
     first = 0 if pending and not found.drill_skipped else found.drills
+    if found.partial and not _is_urgent(state):  # those ranks get every other drill
+        first, is_odd = divmod(found.drills, 2)
+        if is_odd:
+            ranks = [rank for rank in sorted(found.partial) if found.addresses.get(workers[rank])] or ranks
     turns = (ranks[(first + offset) % len(ranks)] for offset in range(len(ranks)))
     return next(
         (rank for rank in turns if found.addresses.get(workers[rank]) and rank not in found.not_drilled), None
@@ -324,6 +423,11 @@ def _next_rank(state: JobState) -> int | None:
 
 def _retry_later(state: JobState, why: str, now_s: float) -> None:
     found = state.verification
+    if (running := found.running) is not None and running.caches_only:
+        attempts = found.cache_attempts[state.members.workers[running.worker].node, running.rank]
+        found.running = None
+        found.next_cache_drill_s = now_s + FIRST_RETRY_S * attempts
+        return
     found.running, found.drill_skipped, found.next_drill_s = None, why, now_s + found.retry_s
     found.retry_s = min(2 * found.retry_s, max(state.config.drill_interval_s, FIRST_RETRY_S))
 

@@ -5,7 +5,11 @@ import pickle
 import pytest
 import torch
 
+from keepstep.transparent.collectives.issuer import Traffic
+from keepstep.transparent.drill.prediction import ResultSampler, UsualStep
 from keepstep.transparent.drill.recording import CollectiveRecorder, Player
+from keepstep.transparent.drill.stall import StallClock
+from keepstep.worker.tensors.checksums import ROW_BYTES
 
 
 class DivergedError(Exception):
@@ -16,9 +20,13 @@ def diverged(reason):
     raise DivergedError(reason)
 
 
+def new_recorder(limit_bytes):
+    return CollectiveRecorder(limit_bytes, StallClock(), UsualStep(1.0, Traffic()))
+
+
 @pytest.fixture
 def player():
-    recorder, result = CollectiveRecorder(1 << 20), torch.arange(6.0).view(2, 3).t().bfloat16()
+    recorder, result = new_recorder(1 << 20), torch.arange(6.0).view(2, 3).t().bfloat16()
     recorder.issued("world", "allreduce", [torch.ones(3)])([result])
     recorder.issued("pair", "barrier", [])([])
     result.zero_()
@@ -58,7 +66,7 @@ def test_missing_call_diverges(player):
 
 
 def test_recording_is_dropped_at_its_limit():
-    recorder = CollectiveRecorder(20)
+    recorder = new_recorder(20)
     for _ in range(3):
         recorder.issued("world", "allreduce", [])([torch.ones(4)])
     assert "more than the 1 MiB" in recorder.failure
@@ -67,7 +75,7 @@ def test_recording_is_dropped_at_its_limit():
 
 @pytest.mark.parametrize("result", [torch.eye(3), torch.zeros(3, 3)])
 def test_sparse_result_may_have_other_entries_than_the_input(result):
-    recorder, tensor = CollectiveRecorder(1 << 20), torch.ones(3, 3).to_sparse(1)
+    recorder, tensor = new_recorder(1 << 20), torch.ones(3, 3).to_sparse(1)
     recorder.issued("world", "allreduce", [tensor])([result.to_sparse(1)])
     Player(recorder.calls, diverged).answer("world", "allreduce", [tensor], [tensor])
     assert tensor.to_dense().equal(result)
@@ -86,8 +94,30 @@ def test_pickles_are_compared_without_padding_and_addresses(op, value, rest, is_
     def sent(scores, rest):
         return [torch.frombuffer(bytearray(pickle.dumps({"scores": scores}) + rest), dtype=torch.uint8)]
 
-    recorder, first, second = CollectiveRecorder(1 << 20), torch.ones(3), torch.full((3,), value)
+    recorder, first, second = new_recorder(1 << 20), torch.ones(3), torch.full((3,), value)
     recorder.issued("world", op, sent(first, b"rest"))([])
     player = Player(recorder.calls, diverged)
     player.answer("world", op, sent(second, rest), [])
     assert bool(player.other_inputs) != is_same
+
+
+def test_equal_results_are_predicted_and_kept_once():
+    layers = torch.randn(3, 8192)
+    recorder, sampler = new_recorder(layers.nbytes), ResultSampler(StallClock())
+    for weights in [*layers] * 8:
+        for tap in (recorder, sampler):
+            tap.issued("world", "allgather", [])([weights.clone()])
+    assert recorder.kept_bytes == sampler.distinct_bytes() == layers.nbytes
+    player, output = Player(recorder.calls, diverged), torch.empty(8192)
+    for weights in [*layers] * 8:
+        player.answer("world", "allgather", [], [output])
+        assert output.equal(weights)
+
+
+def test_masks_that_differ_only_in_position_are_kept_apart():
+    recorder = new_recorder(1 << 20)
+    for position in (0, 8, ROW_BYTES, -1):
+        mask = torch.zeros(1 << 14, dtype=torch.bool)
+        mask[position] = True
+        recorder.issued("world", "allgather", [])([mask])
+    assert recorder.kept_bytes == 4 << 14

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from keepstep.core.accounting.classify import FailureRecord, classify
 from keepstep.core.actions import Log, StartDrill
-from keepstep.core.events import AgentJoined, CensusTaken, DrillFinished, RecoveryInexact
+from keepstep.core.events import AgentJoined, CensusTaken, DrillFinished, DrillStallCharged, RecoveryInexact
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
@@ -223,16 +225,48 @@ def test_a_failed_census_does_not_keep_drills_from_checking_the_restore() -> Non
     assert not protection(job)["on"]
 
 
-def test_a_drill_that_copies_much_delays_the_next() -> None:
+def test_a_drill_that_stalls_long_delays_the_next() -> None:
     job = verified()
-    [order] = of(StartDrill, job.advance_time(3601))
-    job.send(
-        DrillFinished(
-            worker=order.worker, drill=order.drill, rank=order.rank, outcome="passed", copied_bytes=12 << 30
-        )
-    )
-    assert not of(StartDrill, job.advance_time(3 * 3600 - 10))
+    job.send(DrillStallCharged(worker=0, total_s=40.0))
+    assert not of(StartDrill, job.advance_time(69_990))
     assert of(StartDrill, job.advance_time(20))
+
+
+@pytest.mark.parametrize(
+    ("outcome", "result", "checked"),
+    [("restored", "restore_only", "only the restore"), ("warmed_up", "warm_up_only", "only the warm-up")],
+)
+def test_a_drill_without_steps_does_not_verify_the_job(outcome: str, result: str, checked: str) -> None:
+    old = training(world_size=40)
+    report_traits(old, [("first" if rank == 0 else "other",) for rank in range(40)])
+    finish_drill(old, "passed")
+    finish_drill(old, outcome, "too much")
+    for job in (after_controller_restart(old), old):
+        found = verification(job)
+        assert (found["drill"], found["drill_result"], found["drills_passed"]) == ("skipped", result, 1)
+        assert checked in found["reason"] and found["reason"] in old.log_text()
+        assert protection(job)["on"] and not found["verified"]
+    for _ in range(2):
+        old.advance_time(3601)
+        finish_drill(old, "passed")
+    assert verification(old)["verified"]
+
+
+def test_a_drill_without_steps_leaves_an_earlier_pass_in_force() -> None:
+    job = verified()
+    for _ in range(2):
+        job.advance_time(3601)
+        finish_drill(job, "restored", "too much")
+    assert verification(job)["verified"]
+
+
+def test_a_restore_alone_turns_protection_on_again_without_verifying() -> None:
+    job = verified()
+    for outcome in ("unrestorable", "warmed_up", "restored"):
+        job.advance_time(3601)
+        finish_drill(job, outcome, "why")
+        assert protection(job)["on"] == (outcome == "restored")
+    assert verification(job)["drill_result"] == "restore_only"
 
 
 def with_spare_nodes(traits: list[tuple[str, ...]]) -> Job:
@@ -253,33 +287,35 @@ def drilled_places(job: Job) -> list[tuple[str, int]]:
 
 def test_each_spare_node_fills_its_caches_for_each_device_without_delaying_verification() -> None:
     job = with_spare_nodes([("other", "setup", "shapes", f"cuda:{rank % 2}") for rank in range(4)])
-    for _ in range(4):
-        finish_drill(job, "passed")
-        assert verification(job)["verified"]
+    for outcome in ("passed", "cached", "cached", "cached"):
+        assert of(StartDrill, job.past)[-1].caches_only == (outcome == "cached")
+        finish_drill(job, outcome)
+        assert verification(job)["verified"] and verification(job)["drills_passed"] == 1
     job.advance_time(1)
     assert drilled_places(job) == [("b", 0), ("a", 0), ("a", 1), ("b", 1)]
     cached = after_controller_restart(job).machine.state.verification.cached
     assert cached == {"here": {0, 1, 2, 3}, "a": {0, 1}, "b": {0, 1}}
 
 
-def test_drills_that_fill_caches_are_spaced_by_what_they_copy() -> None:
-    job = with_spare_nodes([("other",)] * 2)
-    [drill] = of(StartDrill, job.past)
-    job.send(DrillFinished(worker=drill.worker, drill=1, rank=0, outcome="passed", copied_bytes=120_000_000))
-    job.advance_time(9)
-    assert drilled_places(job) == [("b", 0)]
-    job.advance_time(2)
+def test_caches_are_filled_while_the_first_drills_wait_for_the_budget() -> None:
+    job = with_spare_nodes([("first",), ("other",)])
+    job.send(DrillStallCharged(worker=0, total_s=100.0))
+    finish_drill(job, "passed")
+    finish_drill(job, "cached")
+    job.advance_time(3600)
     assert drilled_places(job) == [("b", 0), ("a", 0)]
+    assert "at most 0.2% of the job's time" in verification(job)["reason"]
 
 
 def test_a_node_that_cannot_fill_its_caches_does_not_hold_up_other_drills() -> None:
     job = with_spare_nodes([("other",)] * 2)
     finish_drill(job, "passed")
-    for pause_s in (5, 10, 20):
-        finish_drill(job, "skipped", "no memory")
+    for pause_s in (5, 10, 3600 - 15):
+        finish_drill(job, "crashed", "its process died")
         assert job.machine.state.verification.running is None
         job.advance_time(pause_s + 0.1)
     assert [node for node, _ in drilled_places(job)] == ["b", "a", "a", "a", "b"]
+    assert verification(job)["verified"]
 
 
 def test_a_rank_that_uses_a_service_is_named_and_only_the_others_are_drilled_again() -> None:
