@@ -191,6 +191,8 @@ def _cache_drill_finished(state: JobState, event: DrillFinished, detail: str, no
         state.log(f"a spare could not fill its node's caches for rank {event.rank}: {detail}", "warning")
         _retry_later(state, detail, now_s)
         return
+    if detail:
+        state.log(f"a spare filled its node's caches only for the warm-up of rank {event.rank}: {detail}")
     state.verification.running = None
     place = _record_caches(state, event.worker, event.rank)
     _note(state, "caches", "filled", drill=event.drill, rank=event.rank, **place)

@@ -1,11 +1,13 @@
 """A recording of collectives answers the same calls, and rejects any others."""
 
 import pickle
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from keepstep.transparent.collectives.issuer import Traffic
+from keepstep.transparent.drill import recording, stall
 from keepstep.transparent.drill.prediction import ResultSampler, UsualStep
 from keepstep.transparent.drill.recording import CollectiveRecorder, Player
 from keepstep.transparent.drill.stall import StallClock
@@ -121,3 +123,19 @@ def test_masks_that_differ_only_in_position_are_kept_apart():
         mask[position] = True
         recorder.issued("world", "allgather", [])([mask])
     assert recorder.kept_bytes == 4 << 14
+
+
+@pytest.mark.parametrize(("usual_step_s", "stall_s"), [(100.0, 0.0), (95.0, 10.0), (50.0, 25.0)])
+def test_waits_for_the_gpu_count_as_far_as_the_steps_fall_behind(monkeypatch, usual_step_s, stall_s):
+    """Each recorded step waits for 100 s."""
+    waits = []
+    for module in (recording, stall):
+        monkeypatch.setattr(module, "time", Mock(monotonic=lambda: float(len(waits))))
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: Mock(synchronize=lambda: waits.append(1)))
+    monkeypatch.setattr(recording, "_checksums", lambda op, tensors: [])
+    clock, tensor = StallClock(), Mock(is_cuda=True)
+    recorder = CollectiveRecorder(1 << 20, clock, UsualStep(usual_step_s, Traffic(collectives=100)))
+    for _ in range(200):
+        recorder.issued("world", "allreduce", [tensor])
+    assert clock.spent_s == pytest.approx(stall_s, abs=0.5)
+    assert (recorder.failure is None) == (stall_s < 25)
