@@ -8,8 +8,12 @@ import time
 from collections.abc import Iterator
 from unittest import mock
 
+import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
 
+from keepstep.transparent.mirroring.rebuilder import STASHED_TENSORS
 from keepstep.worker.mirror.fingerprints import digest_of
 from keepstep.worker.mirror.host_copies import AfterCopies
 from keepstep.worker.mirror.rebuild import reachable
@@ -18,6 +22,7 @@ from tests.cuda.stub import control
 from tests.support.fused_adam import ApexAdam, EngineAdam, install_rules
 from tests.support.mirrored_rank import CODEC, Net, Rank
 from tests.support.mirrors import mirror_nodes
+from tests.transparent.harness import JobDescription, Kill, check
 
 FUSED_ADAMW = functools.partial(torch.optim.AdamW, fused=True)  # its step counters are on the GPU
 
@@ -82,3 +87,40 @@ def rebuild_after_changes() -> None:
 
 def test_rebuilds_are_exact_with_late_checks(lane: Lane) -> None:
     lane.spawn(rebuild_after_changes)
+
+
+def count_waits_after_updates() -> None:
+    dist.init_process_group("nccl")
+    torch.cuda.set_device(dist.get_rank())
+    model = fully_shard(torch.nn.Linear(8, 8).cuda())
+    totals, waits = [], []
+
+    class Counting(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                parameter -= parameter.grad
+            totals.append(control.totals()["synchronizations"])
+
+    optimizer = Counting(model.parameters(), {})
+    for _ in range(14):
+        model(torch.ones(8, device="cuda")).sum().backward()
+        optimizer.step()
+        waits.append(control.totals()["synchronizations"] - totals[-1])
+        optimizer.zero_grad()
+    assert not any(waits[-4:]), waits
+
+
+def test_sharded_job_does_not_wait_after_an_update(stub: Lane) -> None:
+    job = stub.run(count_waits_after_updates)
+    assert job.status == 0 and "mirrors: 2 ranks" in job.output, job.output
+    assert "protection off" not in job.output, job.output
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("baselines")
+def test_job_survives_a_node_loss_after_late_checks(tmp_path) -> None:
+    job = JobDescription("unreplicated.py", ["fsdp", "12", "cuda"], nodes=2, timeout_s=200)
+    [incident] = check(tmp_path, job, [Kill(9, ranks=(1,), at="reduced", node=True)]).incidents
+    assert sorted(incident["rebuilt_from_mirrors"]) == ["0", "1"]
+    assert STASHED_TENSORS not in str(incident)  # the survivor's stash had its checksums
