@@ -146,7 +146,6 @@ class JobMachine:
 
     def __init__(self, config: JobConfig) -> None:
         self.state = JobState(config=config)
-        self.state.members.ranks_per_node = config.ranks_per_node
 
     @classmethod
     def resume(
@@ -298,7 +297,7 @@ class JobMachine:
             case SignalSeen():
                 signal_seen(state, event, now_s)
             case NetworkRated():
-                state.node_health.impaired = event.impaired
+                state.node_health.network_rated(event.impaired)
             case PersistFailed():
                 self._persist_failed(event)
             case PersistResumed():
@@ -360,14 +359,14 @@ class JobMachine:
         worker = self.state.members.workers.get(event.worker)
         if worker is None or worker.stage not in (WorkerStage.STARTING, WorkerStage.IDLE):
             return
-        self.state.restarts.start_failures = 0
+        self.state.restarts.forget_start_failures()
         if self.state.lifecycle.restarting and event.readiness == "hot":
             self.state.kill(worker.number, "it warmed up before the job was restarted")
             return
         worker.stage, worker.readiness = WorkerStage.IDLE, event.readiness
         worker.pid = event.pid or worker.pid
         if event.readiness == "hot":
-            self.state.spare_pool.warmup_failures = 0
+            self.state.spare_pool.spare_became_hot()
             enforce_memory_limit(self.state, worker, event.held_bytes)
 
     def _warm_up_spares(self) -> None:
