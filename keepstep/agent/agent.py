@@ -46,7 +46,7 @@ from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
-from keepstep.core.events import Event, UsageRejected, WorkerExited
+from keepstep.core.events import Event, UsageRejected, WorkerExited, WorkerFinished
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
@@ -403,6 +403,8 @@ class Agent:
 
     def _report(self, event: Event) -> None:
         """Forward a worker's event to the controller, and keep it for resending after a reconnect."""
+        if isinstance(event, WorkerFinished):
+            self._sampler.report_overhead()
         self._resend.record(event)
         self._controller.send(event)
 

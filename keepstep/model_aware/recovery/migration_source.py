@@ -17,6 +17,7 @@ from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.worker.events import PlanDue
 from keepstep.model_aware.recovery.manifests import build_manifest, state_checksums
 from keepstep.model_aware.state.gradients import gradients_of
+from keepstep.worker.process import overhead
 from keepstep.worker.session.device_transfer import uses_nccl
 from keepstep.worker.session.recovery_steps import all_sources_ready
 from keepstep.worker.session.state_server import start_state_server
@@ -122,6 +123,7 @@ class ModelAwareMigrationSource:
         elif self._held_step == step and all_sources_ready(session, plan, step):
             session.dispatch(PlanDue(number=plan.number, step=step))
 
+    @overhead.UNCOUNTED
     def _await_copy(self, step: int) -> None:
         """Wait briefly for a copy in progress, which the update would otherwise invalidate."""
         assert self._server is not None

@@ -108,6 +108,17 @@ def test_gpu_error_behind_an_exit_is_recovered_in_a_new_interpreter(tmp_path: Pa
     assert [incident["cause"] for incident in job.ledger("incident_closed")] == ["hardware"]
 
 
+def test_slow_last_step_is_measured_and_is_no_overhead(tmp_path: Path) -> None:
+    line = "if run.rank == 1: __import__('time').sleep({3: 0.5, 4: 1.0}.get(step.number, 0))"
+    script = Path(script_with(tmp_path, line))
+    script.write_text(re.sub(r"until=\w+", "until=5", script.read_text()))
+    job = run_job(tmp_path / "run", [str(script)], ranks=2)
+    assert job.status == 0 and "keepstep: overhead: " in job.output, job.output
+    # Steps 2 to 4 count. They end sooner than the agent's second periodic report is due.
+    overhead = job.ledger("end")[0]["overhead"]
+    assert (1 - overhead["share"]) * overhead["step_s"] > 0.3, overhead
+
+
 def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path: Path) -> None:
     line = "if step.number == 6 and run.rank == 1: raise RuntimeError('CUDA error: of the script')"
     job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=2)
