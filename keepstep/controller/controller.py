@@ -60,7 +60,7 @@ class Machine(Protocol):
 
     def replicas(self) -> dict[str, Any]: ...
 
-    def refusal(self, event: Request) -> str | None: ...
+    def rejection_reason(self, event: Request) -> str | None: ...
 
     def away(self) -> frozenset[str]: ...
 
@@ -244,7 +244,7 @@ class Controller:
 
     async def request(self, event: Request) -> str | None:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""
-        return self._machine.refusal(event) or await self._requests.submit(event, self._put)
+        return self._machine.rejection_reason(event) or await self._requests.submit(event, self._put)
 
     def report(self, event: PreemptionEvent | evt.NetworkRated) -> None:
         """Queue the result of a preemption action, or of a window of the fleet monitor."""

@@ -315,7 +315,7 @@ class JobMachine:
         """Return the job's status as JSON data. For `most`, see `keepstep.core.job.snapshot`."""
         return snapshot(self.state, most)
 
-    def refusal(self, event: Request) -> str | None:
+    def rejection_reason(self, event: Request) -> str | None:
         """Return why a request would be rejected, or None if it would be accepted."""
         return rejection_reason(self.state, event)
 

@@ -213,11 +213,13 @@ class JobState:
             ]
         )
 
-    def doubt(self) -> str:
-        """Return why a recovery that began now would be unverified, or an empty string."""
+    def why_unverified(self) -> str | None:
+        """Return why a recovery that began now would be unverified, or None."""
         if not self.transparent:
-            return ""
-        return self.verification.doubt(self.config.world_size, drills_on=self.config.drill_interval_s > 0)
+            return None
+        return self.verification.why_unverified(
+            self.config.world_size, drills_on=self.config.drill_interval_s > 0
+        )
 
     def is_member(self, worker: int) -> bool:
         """Return whether the worker belongs to the generation in effect."""
@@ -508,7 +510,7 @@ class JobState:
                 reason=reason,
                 opened_s=now_s,
                 first_evidence_s=evidence_s,
-                unverified=self.doubt(),
+                unverified=self.why_unverified() or "",
             )
             kind = "incident"
         else:

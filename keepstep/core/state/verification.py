@@ -112,9 +112,9 @@ class Verification:
             and rank not in self.partial
         ]
 
-    def why_unrestorable(self) -> str:
-        """Return why a drill has turned protection off, or an empty string."""
-        return self.unrestorable[min(self.unrestorable)] if self.unrestorable else ""
+    def why_unrestorable(self) -> str | None:
+        """Return why a drill has turned protection off, or None."""
+        return self.unrestorable[min(self.unrestorable)] if self.unrestorable else None
 
     def _least_checked(self) -> PartialDrill:
         return min(self.partial.values(), key=lambda drill: drill.result == RESTORE_ONLY)
@@ -138,8 +138,8 @@ class Verification:
             return "skipped"
         return {PASSED: "passed", None: "pending"}.get(result, "failed")
 
-    def doubt(self, world_size: int, *, drills_on: bool) -> str:
-        """Return why a recovery would be unverified, or an empty string."""
+    def why_unverified(self, world_size: int, *, drills_on: bool) -> str | None:
+        """Return why a recovery would be unverified, or None."""
         if why := self.why_unrestorable() or self.state_differs:
             return why
         if self.census_failed:
@@ -154,7 +154,7 @@ class Verification:
         if self.census(world_size) == "pending":
             return "no census has passed on every rank yet"
         if self.drill_result() == PASSED:
-            return ""
+            return None
         if not drills_on:
             return "drills are turned off (--drill-interval 0)"
         pending = self.pending_ranks() if self.drills_passed else []
@@ -164,10 +164,10 @@ class Verification:
 
     def body(self, world_size: int, *, drills_on: bool) -> dict[str, Any]:
         """Return the JSON form that `keepstep status` shows."""
-        doubt = self.doubt(world_size, drills_on=drills_on)
+        reason = self.why_unverified(world_size, drills_on=drills_on)
         return {
-            "verified": not doubt,
-            "reason": doubt,
+            "verified": not reason,
+            "reason": reason or "",
             "census": self.census(world_size),
             "drill": self.drill(),
             "drill_result": self.drill_result(),

@@ -150,7 +150,7 @@ def _fetch(
         needs = fetch_manifest(address, token, NEEDS, COPY_TIMEOUT_S, tls=tls)
         growth_bytes = max(0, int(needs.values) - room.own_bytes(peak=False))
         purpose = f"running the script with a copy of {size} from the rank"
-        if why := room.shortage(manifest.state_bytes + growth_bytes, purpose, "the spare's node"):
+        if why := room.why_no_room(manifest.state_bytes + growth_bytes, purpose, "the spare's node"):
             raise NoCaseError(why)
         memory, buffers, at = (
             memoryview(

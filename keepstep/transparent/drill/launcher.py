@@ -109,7 +109,7 @@ class DrillLauncher:
         self.stop()
         self._started = order.drill
         # The drill will import what this spare has. It learns the rest of its needs from the rank.
-        if why := room.shortage(room.own_bytes(peak=False), "starting a drill", "the spare's node"):
+        if why := room.why_no_room(room.own_bytes(peak=False), "starting a drill", "the spare's node"):
             self._report(order, DrillReport("skipped", why))
             return
         try:
@@ -173,7 +173,7 @@ def _watch(process: _DrillProcess, link: socket.socket, timeout_s: float) -> Dri
                 return DrillReport.from_bytes(link.recv(MAX_OUTCOME_BYTES))
             if exited:
                 break
-            if why := room.exhaustion():
+            if why := room.reason_to_stop():
                 return DrillReport("skipped", why)
             if time.monotonic() > until_s:
                 return DrillReport(

@@ -15,7 +15,7 @@ def room_bytes() -> int:
     return max(0, memory.available_bytes - memory.headroom_bytes) if memory.total_bytes else sys.maxsize
 
 
-def shortage(needed_bytes: int, purpose: str, node: str) -> str | None:
+def why_no_room(needed_bytes: int, purpose: str, node: str) -> str | None:
     """Return why `needed_bytes` do not fit, with the numbers, or None if they do."""
     if needed_bytes <= room_bytes():
         return None
@@ -27,7 +27,7 @@ def shortage(needed_bytes: int, purpose: str, node: str) -> str | None:
     )
 
 
-def exhaustion() -> str | None:
+def reason_to_stop() -> str | None:
     """Return why a running drill must stop before the kernel ends a process, or None if it need not."""
     memory = read_host_memory()
     if not memory.total_bytes or memory.available_bytes >= memory.headroom_bytes // 2:

@@ -319,7 +319,7 @@ class DrillSource:
                 plan = self._plan(drill, record, size_bytes)
                 if plan is None or plan.scope is DrillScope.WARM_UP:
                     return plan
-                if why := room.shortage(size_bytes, "a copy of its mirror", "its node"):
+                if why := room.why_no_room(size_bytes, "a copy of its mirror", "its node"):
                     raise case.NoCaseError(why)
                 # Training does not change this copy, so the rank need not wait for its download.
                 self._offer(
@@ -416,7 +416,7 @@ class DrillSource:
         records = (first, CommitRecord(last.state, WarmupRoute()))  # only the first is restored
         encoded = [RecordCodec(identity.token, identity.job, self._rank).encode(record) for record in records]
         size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
-        if why := room.shortage(size_bytes, "a copy of its snapshots", "its node"):
+        if why := room.why_no_room(size_bytes, "a copy of its snapshots", "its node"):
             return case.pack_refusal(step, why)
         return case.pack_segments(step, plan, self._session.link.welcome, list(map(_joined, encoded)), calls)
 

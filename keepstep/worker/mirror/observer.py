@@ -112,7 +112,7 @@ class ReplayObserver:
             owners += [one for one in self.findings.followers.get(first, others) if one in shard.optimizers]
         unreplayable = self.findings.unreplayable
         for owner in owners:
-            if owner not in unreplayable and (reason := replay.obstacle(shard, owner)):
+            if owner not in unreplayable and (reason := replay.why_not_replayable(shard, owner)):
                 unreplayable[owner] = reason
         logged = [owner for owner in owners if owner not in unreplayable]
         self.prediction = Prediction(
@@ -183,7 +183,9 @@ class ReplayObserver:
         for owner, result in prediction.results.items():
             self._updates[owner] += 1
             if owner in prediction.trials and owner not in prediction.deviations:
-                self._judge(owner, prediction.trials[owner].failure(result.read(), self._codec), prediction)
+                self._judge(
+                    owner, prediction.trials[owner].failure_reason(result.read(), self._codec), prediction
+                )
         wrong = [name for owner in prediction.deviations for name in prediction.gradients[owner]]
         reasons = [f"{owner} {reason}" for owner, reason in prediction.deviations.items() if reason]
         return StepCheck(list(prediction.results.values()), current, wrong, reasons)
@@ -196,7 +198,7 @@ class ReplayObserver:
         reasons = check.reasons + [f"{name} changes outside of a replayable update" for name in changed[:1]]
         return check.wrong + changed, next(iter(reasons), "")
 
-    def _judge(self, owner: str, failure: str, prediction: Prediction) -> None:
+    def _judge(self, owner: str, failure: str | None, prediction: Prediction) -> None:
         if failure:
             self.findings.unreplayable[owner] = prediction.deviations[owner] = failure
         elif owner not in self.findings.verified:
@@ -220,7 +222,7 @@ class ReplayObserver:
         prediction = self.prediction
         assert prediction is not None
         shard, names = prediction.shard, prediction.gradients[owner]
-        if _with_gradients(shard, owner) != names or replay.obstacle(shard, owner):
+        if _with_gradients(shard, owner) != names or replay.why_not_replayable(shard, owner):
             return False
         state = Fingerprinter(contents, self._codec, names, [owner]).take()
         gradients = self._gradient_checksums(owner)

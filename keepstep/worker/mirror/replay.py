@@ -42,8 +42,8 @@ def is_elementwise(optimizer: Optimizer) -> bool:
     return type(optimizer) in _ELEMENTWISE or type(optimizer) in RULES
 
 
-def obstacle(shard: Shard, owner: str) -> str:
-    """Return why the optimizer's next update cannot be replayed, or "" if no reason is known beforehand."""
+def why_not_replayable(shard: Shard, owner: str) -> str | None:
+    """Return why the optimizer's next update cannot be replayed, or None if no reason is known beforehand."""
     optimizer = shard.optimizers[owner]
     if owner in shard.flattened:
         return "has state in a tensor subclass"
@@ -66,7 +66,7 @@ def obstacle(shard: Shard, owner: str) -> str:
             return "has sparse gradients"
         if isinstance(gradient, DTensor) and gradient.placements != getattr(parameter, "placements", None):
             return "has gradients that are reduced during its update"
-    return ""
+    return None
 
 
 def settings_of(shard: Shard, owner: str, codec: Codec) -> bytes:

@@ -54,8 +54,8 @@ class ReplayTrial:
             {owner: contents.shared[owner]},
         )
 
-    def failure(self, live: Mapping[str, str], codec: Codec) -> str:
-        """Replay the update. Returns how the result differs from the `live` fingerprints, or ""."""
+    def failure_reason(self, live: Mapping[str, str], codec: Codec) -> str | None:
+        """Replay the update. Returns how the result differs from the `live` fingerprints, or None."""
         try:
             settings = codec.decode(self._settings)
             apply_update(self._shard, self._owner, self._contents, settings, self._gradients)
@@ -63,7 +63,7 @@ class ReplayTrial:
         except Exception as error:  # the optimizer's own code
             return f"raised {type(error).__name__} in a replay"
         different = differences(live, replayed)
-        return f"gave another result for {different[0]} in a replay" if different else ""
+        return f"gave another result for {different[0]} in a replay" if different else None
 
 
 def _copied(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -273,7 +273,7 @@ def test_remote_changes_require_the_full_token(
 class AcceptingMachine(scripted.ScriptedMachine):
     """A machine that accepts every request."""
 
-    def refusal(self, event: object) -> None:
+    def rejection_reason(self, event: object) -> None:
         return None
 
 

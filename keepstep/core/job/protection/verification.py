@@ -235,7 +235,9 @@ def _record_service(state: JobState, event: DrillFinished, detail: str) -> None:
 def _record_result(state: JobState, event: DrillFinished, result: str, detail: str) -> None:
     """Persist a result, and log what it changes."""
     found, rank, step = state.verification, event.rank, event.step
-    was_unrestorable, doubt, before = bool(found.unrestorable), state.doubt(), found.drill_result()
+    was_unrestorable = bool(found.unrestorable)
+    was_unverified = bool(state.why_unverified())
+    before = found.drill_result()
     text = {
         PASSED: f"the drill passed: a spare repeated step {step} of rank {rank} bit for bit",
         STEPS_DIFFER: f"a drill restored rank {rank} exactly at step {step}, but the steps do not repeat: {detail}",
@@ -247,7 +249,9 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
     facts |= _record_caches(state, event.worker, rank)
     if result == PASSED:
         _note(state, "drill", "passed", **facts)
-        state.log(text + ("; recoveries are verified" if doubt and not state.doubt() else ""))
+        state.log(
+            text + ("; recoveries are verified" if was_unverified and not state.why_unverified() else "")
+        )
     else:
         _note(state, "drill", "failed", **facts, detail=text)
         _doubt_open_incident(state)
@@ -436,7 +440,7 @@ def _retry_later(state: JobState, why: str, now_s: float) -> None:
 
 def _doubt_open_incident(state: JobState) -> None:
     if state.incident is not None and not state.incident.unverified:
-        state.incident.unverified = state.doubt()
+        state.incident.unverified = state.why_unverified() or ""
         state.persist("incident_phase", state.incident.body())
 
 

@@ -18,7 +18,7 @@ from tests.unit.controller.scripted import END, Job, ScriptedMachine, run_scenar
 class RejectingMachine(ScriptedMachine):
     """Knows only backfill job 1."""
 
-    def refusal(self, event: Any) -> str | None:
+    def rejection_reason(self, event: Any) -> str | None:
         return (
             "there is no such backfill job"
             if isinstance(event, BackfillRemoved) and event.fill != 1

@@ -138,7 +138,7 @@ def test_migration_evicts_the_jobs_it_needs_and_then_proceeds() -> None:
 def test_migration_to_a_node_with_a_backfill_job_is_accepted() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     add(job)
-    assert job.machine.refusal(MigrationRequested(rank=0, to="b")) is None
+    assert job.machine.rejection_reason(MigrationRequested(rank=0, to="b")) is None
     assert of(StopBackfill, job.send(MigrationRequested(rank=0, to="b")))
 
 
@@ -167,7 +167,7 @@ def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
     job.send(BackfillRemoved(fill=2))
     assert stage(job, 2) is BackfillStage.REMOVED
     assert of(StopBackfill, job.send(BackfillRemoved(fill=1)))
-    assert job.machine.refusal(BackfillRemoved(fill=1)) == "backfill job 1 is already being removed"
+    assert job.machine.rejection_reason(BackfillRemoved(fill=1)) == "backfill job 1 is already being removed"
     left(job, 1)
     assert stage(job, 1) is BackfillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
 
@@ -184,7 +184,7 @@ def test_rejected_request_has_a_reason(event: BackfillAdded | BackfillRemoved, t
     job = training(spares=0)
     for _ in range(MAX_QUEUED):
         add(job)
-    assert text in str(job.machine.refusal(event))
+    assert text in str(job.machine.rejection_reason(event))
 
 
 def test_old_finished_jobs_are_dropped_and_numbers_are_not_reused() -> None:

@@ -276,7 +276,7 @@ def test_migration_without_a_spare_starts_a_worker() -> None:
 )
 def test_rejected_request_has_a_reason(request_: MigrationRequested, text: str) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
-    assert text in str(job.machine.refusal(request_))
+    assert text in str(job.machine.rejection_reason(request_))
     job.send(request_)
     assert not job.machine.state.moves.by_rank and not job.machine.state.moves.draining
 
@@ -287,15 +287,15 @@ def test_migration_uses_only_the_requested_node() -> None:
     for rank, node in ((0, "d"), (1, "c")):
         [serve] = of(ServeMigration, job.send(MigrationRequested(rank=rank, to=node)))
         assert workers[serve.target].node == node
-    assert "node d is full" in str(job.machine.refusal(MigrationRequested(rank=2, to="d")))
+    assert "node d is full" in str(job.machine.rejection_reason(MigrationRequested(rank=2, to="d")))
 
 
 def test_migration_is_rejected_in_setup_and_observe_mode() -> None:
     young = Job(JobMachine(JobConfig(world_size=1)))
     young.send(AgentJoined(node="here", slots=1))
-    assert "still in setup" in str(young.machine.refusal(MigrationRequested(rank=0)))
+    assert "still in setup" in str(young.machine.rejection_reason(MigrationRequested(rank=0)))
     watching = training(observe=True)
-    assert "observe" in str(watching.machine.refusal(MigrationRequested(rank=0)))
+    assert "observe" in str(watching.machine.rejection_reason(MigrationRequested(rank=0)))
 
 
 def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None:
