@@ -50,9 +50,12 @@ def open_file(file: MirrorFile) -> int:
     return descriptor
 
 
-def free_file(descriptor: int) -> None:
+def free_file(file: MirrorFile) -> None:
     """Free a file's pages even if a writer still maps them, and close it."""
-    # Truncating the file would end that writer with SIGBUS.
+    if os.getpid() != file.pid:  # a forked child must not free its parent's mirror
+        return
+    descriptor = file.descriptor
+    # Truncating the file would end the writer with SIGBUS.
     mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE
     _libc.fallocate(descriptor, mode, ctypes.c_long(0), ctypes.c_long(os.fstat(descriptor).st_size))
     os.close(descriptor)

@@ -41,7 +41,7 @@ class Arena:
         if shared:
             self._descriptor = mirror_memory.create_file()
             self.file = mirror_memory.describe_file(self._descriptor)
-            weakref.finalize(self, mirror_memory.free_file, self._descriptor).atexit = False
+            weakref.finalize(self, mirror_memory.free_file, self.file).atexit = False
 
     def growth_bytes(self, size_bytes: int) -> int:
         """Return by how much `allocate` would grow the arena."""
