@@ -32,7 +32,7 @@ from keepstep.worker.transfer import StateServer, TransferManifest
 
 # A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.
 FIRST_PATIENCE_S, MAX_PATIENCE_S = 2.0, 16.0
-# Work that has twice in a row exceeded its prediction is left out for this long. Once may be an evaluation.
+# Work that has twice exceeded its prediction is left out for this long. Once may be an evaluation.
 OVERRUN_PAUSE_S = 86_400.0
 KEEP_OFFER_S = 120.0
 MEMORY_SHARE = 0.5  # of the node's spare memory, for the results of collectives; the drill may be there too
