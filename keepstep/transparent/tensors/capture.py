@@ -12,7 +12,6 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings, memory, pages
 from keepstep.transparent.tensors.division import Division, slot_of_region
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
-from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.optimizers import CommitPoints, updated_by
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
@@ -34,7 +33,6 @@ class OptimizerCapture:
     ordinal: int
     values: OptimizerValues
     layout: StorageLayout
-    gradient_samples: Reading
     division: Division | None
     digests: dict[str, int] = field(default_factory=dict)
     shared: list[str] = field(default_factory=list)
@@ -112,9 +110,8 @@ class Capturer:
         served_state.slots.begin()
         self.active = True
         division = Division(layout, self._commit_points.alive(), optimizer) if self.mirrored else None
-        return OptimizerCapture(
-            ordinal, values, layout, served_state.gradients.before_capture(layout.parameters), division
-        )
+        served_state.gradients.before_capture(layout.parameters)
+        return OptimizerCapture(ordinal, values, layout, division)
 
     def abandon(self) -> None:
         """End a capture without pages."""
@@ -131,20 +128,25 @@ class Capturer:
                 slots, layout, division = served_state.slots, capture.layout, capture.division
                 logged = None if division is None else division.logged
                 gradients, left_out = served_state.gradients.for_snapshot(
-                    self.stepping, self._slot_of, logged
+                    self.stepping,
+                    self._slot_of,
+                    logged,
+                    is_any_reached=slots.has_reached(served_state.gradients.storages),
                 )
                 for index, region in () if division is None else division.in_snapshot.items():
                     slots.reach(region.storage, region.tensor, slot_of_region(index))
                 samples = layout.sample()
+                gradient_samples = served_state.gradients.sample()
                 review = served_state.retention.start_review(layout, samples)
                 in_log = (
                     served_state.gradients.whole_storages(logged, min_bytes=_MIN_LOGGED_BYTES)
                     if logged and peers.is_alone and slots.has_reached(served_state.gradients.storages)
                     else ()
                 )
-                memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading(in_log)])
+                memory.fetch([samples, gradient_samples, *review, *slots.start_reading(in_log)])
                 served_state.retention.review(review)
-                digests = layout.digests(samples.values) | served_state.gradients.digests(self.stepping)
+                digests = layout.digests(samples.values)
+                digests |= served_state.gradients.digests(self.stepping, gradient_samples.values)
                 unconfirmed = slots.unconfirmed() if peers.can_compare() else []
                 compared = slots.comparable() if due else unconfirmed
                 slot_pages = slots.finish_reading(compared)
@@ -226,7 +228,7 @@ class Capturer:
                 for entry, fingerprint in entries:
                     # Equality that comes and goes would be found a step too late each time.
                     if theirs is not None and fingerprint not in contents:
-                        entry.flags |= int(StorageFlag.PRIVATE)
+                        entry.flags |= StorageFlag.PRIVATE
                 self._served.slots.note_comparison(
                     [(entry, is_safe and name in contents) for entry, name in entries]
                 )

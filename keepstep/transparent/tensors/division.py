@@ -6,6 +6,7 @@ tensors of the optimizers, such as a learning rate, in slots of their own.
 
 from __future__ import annotations
 
+import weakref
 import zlib
 from collections.abc import Mapping, Sequence
 
@@ -47,6 +48,29 @@ def slot_of_region(index: int) -> int:
     return -2 - index
 
 
+class _DividedRegions:
+    """The part of a `Division` that holds as long as its arguments do. `mirrored` has the ids of parameters."""
+
+    def __init__(self, layout: StorageLayout, mirrored: set[int], overwritten: set[Region]) -> None:
+        self.mirrored = mirrored
+        self.overwritten = overwritten
+        self.in_snapshot: dict[int, Region] = {}
+        self.obstacle = ""
+        self.restored = [index for index, region in enumerate(layout.regions) if region not in overwritten]
+        for index in self.restored:
+            region = layout.regions[index]
+            # The rest of a DTensor's storage is padding.
+            whole = region.used_bytes >= region.data.numel() or isinstance(region.tensor, DTensor)
+            if region.role is StorageRole.STATE:
+                if not whole:
+                    self.obstacle = f"{region.name} is part of a larger tensor"
+            elif not (whole and id(region.tensor) in mirrored):
+                self.in_snapshot[index] = region
+
+
+_last_divided: weakref.WeakKeyDictionary[StorageLayout, _DividedRegions] = weakref.WeakKeyDictionary()
+
+
 class Division:
     """Where each region's bytes are at a commit point of `stepping`.
 
@@ -59,20 +83,16 @@ class Division:
     def __init__(self, layout: StorageLayout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
         self._optimizers = mirrored_optimizers(alive)
         self.logged = updated_by(zero.local_optimizer(stepping))
-        self.in_snapshot: dict[int, Region] = {}
-        self.obstacle = ""
-        mirrored = {id(one) for member in self._optimizers.values() for one in parameters_of(member)}
+        mirrored = {
+            id(parameter) for member in self._optimizers.values() for parameter in parameters_of(member)
+        }
         overwritten = _overwritten_by_broadcast(layout, stepping, mirrored)
-        self._restored = [index for index, one in enumerate(layout.regions) if one not in overwritten]
-        for index in self._restored:
-            region = layout.regions[index]
-            # The rest of a DTensor's storage is padding.
-            whole = region.used_bytes >= region.data.numel() or isinstance(region.tensor, DTensor)
-            if region.role is StorageRole.STATE:
-                if not whole:
-                    self.obstacle = f"{region.name} is part of a larger tensor"
-            elif not (whole and id(region.tensor) in mirrored):
-                self.in_snapshot[index] = region
+        regions = _last_divided.get(layout)
+        if regions is None or regions.mirrored != mirrored or regions.overwritten != overwritten:
+            regions = _last_divided[layout] = _DividedRegions(layout, mirrored, overwritten)
+        self.in_snapshot = regions.in_snapshot
+        self.obstacle = regions.obstacle
+        self._restored = regions.restored
 
     def digest(self, samples: Sequence[Segment]) -> int:
         """Reduce the samples of all regions to a number that a rebuild must reproduce."""

@@ -10,12 +10,14 @@ A sparse gradient has the size of a batch, so the heap holds it like any other t
 from __future__ import annotations
 
 import atexit
+import operator
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import accumulate, compress
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, UntypedStorage
@@ -28,6 +30,7 @@ from keepstep.transparent.tensors.layout import distribute, has_storage, local_o
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
+from keepstep.worker.tensors.value_format import Segment
 
 _METADATA = frozenset(
     """
@@ -39,6 +42,10 @@ _METADATA = frozenset(
 )
 IN_HEAP = "in the heap"  # in place of the dtype of a sparse gradient that the update has left as it was
 _CLEARING = frozenset({"zero_", "_foreach_zero_"})
+_GRADIENT = operator.attrgetter("grad")
+_LAYOUT = operator.attrgetter("layout")
+_LOCAL_TENSOR = operator.attrgetter("_local_tensor")
+_VERSION = operator.attrgetter("_version")
 
 _owners: weakref.WeakSet[Gradients] = weakref.WeakSet()
 
@@ -115,6 +122,46 @@ def _version(gradient: Tensor) -> int:
         return gradient._version + (local_of(gradient)._version if isinstance(gradient, DTensor) else 0)
 
 
+def _plain_parts(gradients: list[Tensor]) -> list[Tensor] | None:
+    """Return the local tensors, if all gradients are of one class and those are ordinary strided tensors."""
+    parts = list(map(_LOCAL_TENSOR, gradients)) if set(map(type, gradients)) == {DTensor} else gradients
+    return (
+        parts if set(map(type, parts)) == {Tensor} and set(map(_LAYOUT, parts)) == {torch.strided} else None
+    )
+
+
+def _versions(gradients: list[Tensor]) -> list[int]:
+    """Return the `_version` of each gradient."""
+    parts = _plain_parts(gradients)
+    if parts is None:
+        return list(map(_version, gradients))
+    if parts is gradients:
+        return list(map(_VERSION, gradients))
+    return list(map(operator.add, map(_VERSION, gradients), map(_VERSION, parts)))
+
+
+def _are_small(parts: Iterable[Tensor]) -> bool:
+    """Return whether the tensors together are small enough to be copied at every step."""
+    return all(map(retention.ALWAYS_COPIED_BYTES.__ge__, accumulate(part.nbytes for part in parts)))
+
+
+class _GradientColumns(NamedTuple):
+    """Parameters that have a gradient, as parallel lists."""
+
+    names: list[str]
+    parameters: list[Tensor]
+    gradients: list[Tensor]
+
+    @classmethod
+    def of(cls, parameters: Mapping[str, Tensor]) -> _GradientColumns:
+        gradients = list(map(_GRADIENT, parameters.values()))
+        columns = cls(list(parameters), list(parameters.values()), gradients)
+        return columns.select([gradient is not None for gradient in gradients])
+
+    def select(self, mask: list[bool]) -> _GradientColumns:
+        return self if all(mask) else self._make(list(compress(column, mask)) for column in self)
+
+
 @dataclass(slots=True)
 class _Gradient:
     """A gradient after the update.
@@ -160,30 +207,39 @@ class Gradients:
         self._on_copied = on_copied
         self._kept: dict[str, _Gradient] = {}
         self._parameters: Mapping[str, Tensor] = {}
-        self._current: dict[str, tuple[Tensor, Tensor, Tensor]] = {}  # parameter, gradient, its dense part
+        self._current = _GradientColumns.of({})  # during a capture, those that are one block of memory
+        self._dense_parts: list[Tensor] = []  # those blocks
+        self._selection: memory.Selection | None = None
         self._in_snapshot: Collection[str] = ()
         self._sparse: dict[str, tuple[int, int]] = {}  # the id and version of each, at the commit point
-        self._samples = memory.sample(())
         self.watched: dict[int, _Gradient] = {}  # by the tensor's id
         _owners.add(self)
 
     # ---- at a commit point ----------------------------------------------------------------------
 
-    def before_capture(self, parameters: Mapping[str, Tensor]) -> memory.Reading:
-        """Stop watching, and sample the current gradients."""
+    def before_capture(self, parameters: Mapping[str, Tensor]) -> None:
+        """Stop watching, and find the current gradients. A GPU may still be computing them."""
         self._stop_watching()
-        self._current, self.storages, self._sparse = {}, {}, {}
-        for name, parameter in parameters.items():
-            if (gradient := parameter.grad) is None:
-                continue
-            if gradient.is_sparse:
-                self._sparse[name] = id(gradient), _version(gradient)
-            elif (dense := _dense(gradient)) is not None:
-                self._current[name] = (parameter, gradient, dense)
-                storage = dense.untyped_storage()
-                self.storages[id(storage)] = storage
-        self._samples = memory.sample([dense for _, _, dense in self._current.values()])
-        return self._samples
+        found = _GradientColumns.of(parameters)
+        self._sparse = {}
+        parts = _plain_parts(found.gradients)
+        if parts is None or not all(map(Tensor.is_contiguous, parts)):
+            for name, gradient in zip(found.names, found.gradients, strict=True):
+                if gradient.is_sparse:
+                    self._sparse[name] = id(gradient), _version(gradient)
+            dense = [None if gradient.is_sparse else _dense(gradient) for gradient in found.gradients]
+            found = found.select([part is not None for part in dense])
+            parts = [part for part in dense if part is not None]
+        self._current = found
+        self._dense_parts = parts
+        storages = list(map(Tensor.untyped_storage, parts))
+        self.storages = dict(zip(map(id, storages), storages, strict=True))
+        self._selection = memory.Selection(parts, sampled=True)
+
+    def sample(self) -> memory.Reading:
+        """Sample the current gradients, for `digests`."""
+        assert self._selection is not None
+        return memory.Reading(self._selection)
 
     def _stop_watching(self) -> None:
         for kept in list(self.watched.values()):
@@ -228,19 +284,26 @@ class Gradients:
         stepping: Collection[int],
         slot_of: Callable[[Tensor, bool], int | None],
         mirrored: Collection[int] | None,
+        *,
+        is_any_reached: bool,
     ) -> tuple[list[list[Any]], dict[str, str]]:
         """Describe the gradients whose bytes are in the snapshot.
 
         Args:
             slot_of: Returns the slot of a tensor's storage, if the heap has reached it or the flag is set.
             mirrored: The ids of the parameters whose gradients are in the rank's mirror, if it has one.
+            is_any_reached: Whether the heap has reached one of `storages`.
 
         Returns:
             The descriptions, and the dtypes of the gradients that are in neither the snapshot nor the mirror.
         """
-        small = sum(dense.nbytes for _, _, dense in self._current.values()) <= retention.ALWAYS_COPIED_BYTES
+        ids = set(map(id, self._current.parameters))
+        if not is_any_reached and ids.issubset(stepping) and (mirrored is None or ids.issubset(mirrored)):
+            self._in_snapshot = ()
+            return [], {}
+        small = _are_small(self._dense_parts)
         described, left_out = [], {}
-        for name, (parameter, gradient, dense) in self._current.items():
+        for name, parameter, gradient, dense in zip(*self._current, self._dense_parts, strict=True):
             unmirrored = mirrored is not None and id(parameter) not in mirrored
             if id(parameter) in stepping:
                 wanted = unmirrored and (small or name in self.needed)  # another rank's ZeRO partition
@@ -259,15 +322,17 @@ class Gradients:
         """Return the storages that hold nothing but the gradient of one of these parameters, given by id."""
         return [
             storage
-            for parameter, _, dense in self._current.values()
+            for parameter, dense in zip(self._current.parameters, self._dense_parts, strict=True)
             if id(parameter) in parameters and min_bytes <= dense.nbytes
             if dense.nbytes == (storage := dense.untyped_storage()).nbytes()
         ]
 
-    def digests(self, stepping: Collection[int]) -> dict[str, int]:
+    def digests(self, stepping: Collection[int], samples: Sequence[Segment]) -> dict[str, int]:
         """Reduce the samples to a number for the gradients of the coming update, and one for the others."""
-        parts: dict[str, list[Any]] = {"update": [], "waiting": []}
-        for (name, (parameter, _, _)), value in zip(self._current.items(), self._samples.values, strict=True):
+        parts: dict[str, list[Segment]] = {"update": [], "waiting": []}
+        for name, parameter, value in zip(
+            self._current.names, self._current.parameters, samples, strict=True
+        ):
             if id(parameter) in stepping:
                 parts["update"].append(value)
             elif name not in self._in_snapshot:
@@ -275,7 +340,10 @@ class Gradients:
         return {key: zlib.crc32(b"".join(values)) for key, values in parts.items()}
 
     def end_capture(self) -> None:
-        self._current, self.storages = {}, {}
+        self._current = _GradientColumns.of({})
+        self._dense_parts = []
+        self._selection = None
+        self.storages = {}
 
     def release(self) -> None:
         self._stop_watching()
@@ -286,13 +354,12 @@ class Gradients:
     ) -> None:
         """Copy or watch the gradients, right after an update."""
         self._parameters, self._kept, self.watched = parameters, {}, {}
-        found = [
-            (name, one, gradient) for name, one in parameters.items() if (gradient := one.grad) is not None
-        ]
-        size_bytes = sum(local_of(gradient).nbytes for _, _, gradient in found if not gradient.is_sparse)
-        small = size_bytes <= retention.ALWAYS_COPIED_BYTES
+        found = _GradientColumns.of(parameters)
+        small = _are_small(local_of(gradient) for gradient in found.gradients if not gradient.is_sparse)
         before, self._sparse = self._sparse, {}
-        for name, parameter, gradient in found:
+        records: list[_Gradient] = []
+        to_watch: list[Tensor] = []
+        for name, parameter, gradient in zip(*found, strict=True):
             if name in before and before[name] == (id(gradient), _version(gradient)):
                 self._sparse[name] = before[name]
                 continue
@@ -303,15 +370,22 @@ class Gradients:
             if (small or name in self.needed) and not kept.missing:
                 kept.copy = _copy(gradient)
             if kept.copy is None and name not in self._in_snapshot and type(gradient) in _WATCHED:
-                self._watch(kept, parameter, gradient)
+                records.append(kept)
+                to_watch.append(gradient)
+        self._watch(records, to_watch)
 
-    def _watch(self, kept: _Gradient, parameter: Tensor, gradient: Tensor) -> None:
-        if type(gradient) is Tensor and gradient._base is not None:
-            # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
-            parameter.grad = gradient = gradient.detach()
-        kept.version, kept.reference = _version(gradient), weakref.ref(gradient)
-        self.watched[id(gradient)] = kept
-        gradient.__class__ = _WATCHED[type(gradient)]
+    def _watch(self, records: list[_Gradient], gradients: list[Tensor]) -> None:
+        for kept, gradient, version in zip(records, gradients, _versions(gradients), strict=True):
+            watched = gradient
+            if type(gradient) is Tensor and gradient._base is not None:
+                # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
+                self._parameters[kept.name].grad = watched = gradient.detach()
+            elif type(gradient) in _BASES:  # it is also the gradient of an earlier parameter
+                continue
+            kept.version = version
+            kept.reference = weakref.ref(watched)
+            self.watched[id(watched)] = kept
+            watched.__class__ = _WATCHED[type(watched)]
 
     def note_use(self, kept: _Gradient, gradient: Tensor, *, read: bool) -> None:
         """Handle the script's first use of a watched gradient, before it happens."""

@@ -16,12 +16,18 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.optim import Optimizer
 
+from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, allocate, fits, view_of
 from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in
+from keepstep.worker.tensors.guard import TensorGuard
 from keepstep.worker.tensors.tensors import versions
 from keepstep.worker.tensors.value_format import Segment
+
+_COMPARISONS_BEFORE_GUARD = 3  # a layout that each step replaces is compared at most twice
+_MAX_COMPARISONS_PER_GUARD = 64
+_DTYPE_AND_SHAPE = operator.attrgetter("dtype", "shape")
 
 
 class StorageRole(enum.Enum):
@@ -106,13 +112,20 @@ class StorageLayout:
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
         self.by_key = {region.storage._cdata: region for region in self.regions}  # see `interception`
         self.names = [region.name for region in self.regions]
-        self._ordinals = [region.ordinal for region in self.regions]
+        self._masks = {  # by ordinal, which regions are that optimizer's
+            ordinal: [region.ordinal == ordinal for region in self.regions]
+            for ordinal in dict.fromkeys(region.ordinal for region in self.regions)
+        }
         self.views = [region.data for region in self.regions]
         self._storages = [region.storage for region in self.regions]
         self._sizes = [data.numel() for data in self.views]
         self.addresses = list(map(Tensor.data_ptr, self._locals))
         self.parameter_ids = set(map(id, self.parameters.values()))
         self.total_bytes = sum(self._sizes)
+        self._geometries = self._read_geometries()
+        self._guard: TensorGuard | None = None
+        self._comparisons = 0
+        self._next_guard_at = _COMPARISONS_BEFORE_GUARD
 
     def _add_optimizer(self, prefix: str, ordinal: int, tree: dict[str, Any]) -> None:
         indices = {id(parameter): str(index) for index, parameter in enumerate(tree["params"])}
@@ -150,19 +163,40 @@ class StorageLayout:
 
     def sample(self) -> Reading:
         """Sample all regions, none of which may be `resized`."""
-        self._selection = self._selection or Selection(self.views, sampled=True)
+        self._selection = self._selection or Selection(self._storages, sampled=True)
         return Reading(self._selection)
 
     def covers(self, values: OptimizerValues) -> bool:
-        """Return whether `values` has the same tensors, in the same memory."""
+        """Return whether `values` has the same tensors, which view the same memory in the same way."""
+        if list(values.trees) != self._owners:
+            return False
+        if self._guard is not None and self._guard.holds(values.tensors):
+            return True
+        self._guard = None
+        if not cpython.same_items(values.tensors, self._tensors):
+            return False
+        # A guard also fails for changes that leave the layout valid, as when a GAN toggles `requires_grad` in each
+        # step. It costs several comparisons to build, so each one delays the next.
+        self._comparisons += 1
+        is_guard_due = self._comparisons == self._next_guard_at
+        guard = TensorGuard(self._tensors) if is_guard_due else None
+        if is_guard_due:
+            self._next_guard_at += min(self._next_guard_at, _MAX_COMPARISONS_PER_GUARD)
+        if not self._is_unchanged():
+            return False
+        self._guard = guard
+        return True
+
+    def _is_unchanged(self) -> bool:
         return (
-            len(values.tensors) == len(self._tensors)
-            and list(values.trees) == self._owners
-            and all(map(operator.is_, values.tensors, self._tensors))
-            and not [tensor for tensor, local, _ in self._distributed if tensor._local_tensor is not local]
+            all(tensor._local_tensor is local for tensor, local, _ in self._distributed)
             and list(map(Tensor.data_ptr, self._locals)) == self.addresses
+            and self._read_geometries() == self._geometries
             and not self.resized()
         )
+
+    def _read_geometries(self) -> list[Any]:
+        return [*map(_DTYPE_AND_SHAPE, self._locals), *map(Tensor.stride, self._locals)]
 
     def resized(self) -> bool:
         """Return whether the script has resized a storage. Its region must then not be read."""
@@ -198,8 +232,8 @@ class StorageLayout:
     def digests(self, samples: Sequence[Segment]) -> dict[str, int]:
         """Reduce the regions' samples to one number per optimizer, which is equal on replicas."""
         return {
-            str(ordinal): zlib.crc32(b"".join(compress(samples, map(ordinal.__eq__, self._ordinals))))
-            for ordinal in dict.fromkeys(self._ordinals)
+            str(ordinal): zlib.crc32(b"".join(compress(samples, mask)))
+            for ordinal, mask in self._masks.items()
         }
 
 

@@ -1,6 +1,6 @@
 """Read, sample, checksum and copy the memory of storages, on any device.
 
-Everything here works on flat uint8 tensors. Samples and checksums are equal on every device.
+Copies and checksums work on flat uint8 tensors. Samples and checksums are equal on every device.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ import ctypes
 import functools
 import hashlib
 import math
+import operator
 import struct
 import time
+from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, compress, repeat
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, UntypedStorage
@@ -33,6 +36,11 @@ _WHOLE_BYTES = 64  # the sample of a smaller tensor is the tensor
 _CHUNKS_PER_CALL = 1024  # bounds the scratch memory of a checksum
 _ALWAYS_GRANTED_BYTES = 64 << 10  # a copy of this size is made however little host memory is free
 _READING_LASTS_S = 1.0
+_FIRST_ADDRESS = 1  # no buffer can start at the null pointer
+_ADDRESS_SPACE_BYTES = 1 << 62
+
+#: Blocks of memory: either dense tensors or whole storages.
+Blocks = Sequence[Tensor] | Sequence[UntypedStorage]
 
 
 class Geometry(NamedTuple):
@@ -116,41 +124,110 @@ def write(storage: UntypedStorage, content: bytes) -> None:
         ctypes.memmove(storage.data_ptr(), content, len(content))
 
 
+def _sample_stride(size_bytes: int) -> int:
+    return (size_bytes // SAMPLE_BYTES) | 1 if size_bytes > _WHOLE_BYTES else 1
+
+
+class _SamplePlaces(NamedTuple):
+    """The sampled bytes of blocks of memory, which depend only on the blocks' sizes.
+
+    Attributes:
+        blocks: The block of each byte.
+        offsets: The offset of each byte within its block.
+        splitter: Splits all bytes into one sample per block.
+    """
+
+    blocks: Tensor
+    offsets: Tensor
+    splitter: struct.Struct
+
+
+@functools.lru_cache(maxsize=16)  # gradients are new in each step, but their sizes are not
+def _sample_places(sizes_bytes: tuple[int, ...]) -> _SamplePlaces:
+    ranges = [range(0, size_bytes, _sample_stride(size_bytes)) for size_bytes in sizes_bytes]
+    counts = list(map(len, ranges))
+    return _SamplePlaces(
+        blocks=_index_tensor(chain.from_iterable(map(repeat, range(len(counts)), counts))),
+        offsets=_index_tensor(chain.from_iterable(ranges)),
+        splitter=struct.Struct("".join(f"{count}s" for count in counts)),
+    )
+
+
+def _index_tensor(values: Iterable[int]) -> Tensor:
+    return torch.frombuffer(array("q", values), dtype=torch.int64)
+
+
+class _HostSampler:
+    """Samples blocks of host memory with one gather, whose cache misses overlap. At least one must have bytes."""
+
+    def __init__(self, addresses: list[int], sizes_bytes: tuple[int, ...]) -> None:
+        places = _sample_places(sizes_bytes)
+        starts = _index_tensor(addresses) - _FIRST_ADDRESS
+        self._indices = starts.index_select(0, places.blocks) + places.offsets
+        self._splitter = places.splitter
+
+    def read(self) -> list[Segment]:
+        # This tensor is not kept: a tool that inspects all live tensors would crash on it.
+        address_space = torch.frombuffer(host_memory(_FIRST_ADDRESS, _ADDRESS_SPACE_BYTES), dtype=torch.uint8)
+        gathered = address_space.index_select(0, self._indices)
+        return list(self._splitter.unpack(host_memory(gathered.data_ptr(), gathered.nbytes)))
+
+
+def _strided_bytes(block: Tensor | UntypedStorage, size_bytes: int, stride: int) -> Tensor:
+    if isinstance(block, Tensor):
+        return block.as_strided((size_bytes // block.itemsize,), (1,)).view(torch.uint8)[::stride]
+    return view_of(block)[::stride]
+
+
 class Selection:
-    """The bytes to read of some dense tensors: all, or a sample. It can be reused while their sizes stay the same.
+    """The bytes to read of some blocks: all, or a sample. It can be reused while their sizes stay the same.
+
+    Making one reads no element and launches no kernel.
 
     Attributes:
         on_device: For each device, the views to read, and the index and size of each.
     """
 
-    def __init__(self, views: Sequence[Tensor], *, sampled: bool) -> None:
+    def __init__(self, blocks: Blocks, *, sampled: bool) -> None:
         self._is_sampled = sampled
-        self._on_host: list[tuple[int, int, int]] = []  # the index, size and stride of each CPU tensor
-        self._host_views: list[Tensor] = []
+        self._blocks: Sequence[Any] = blocks
+        self._address_of: Callable[[Any], int]
+        if blocks and isinstance(blocks[0], UntypedStorage):
+            self._address_of = UntypedStorage.data_ptr
+            sizes_bytes = list(map(UntypedStorage.nbytes, self._blocks))
+            is_on_host = [block.device.type == "cpu" for block in blocks]
+        else:
+            self._address_of = Tensor.data_ptr
+            sizes_bytes = list(map(operator.attrgetter("nbytes"), blocks))
+            is_on_host = list(map(operator.attrgetter("is_cpu"), blocks))
+        self._host_sizes_bytes = list(map(operator.mul, sizes_bytes, is_on_host))
         self._addresses: list[int] = []
-        self._memories = [memoryview(b"")] * len(views)
+        self._sampler: _HostSampler | None = None
         on_device: defaultdict[torch.device, dict[int, Tensor]] = defaultdict(dict)
-        for index, data in enumerate(views):
-            size = data.nbytes
-            stride = (size // SAMPLE_BYTES) | 1 if sampled and size > _WHOLE_BYTES else 1
-            if size and data.is_cpu:
-                self._on_host.append((index, size, stride))
-                self._host_views.append(data)
-            elif size:
-                flat = data.as_strided((size // data.itemsize,), (1,)).view(torch.uint8)
-                on_device[data.device][index] = flat[::stride]
+        for index, size_bytes in compress(enumerate(sizes_bytes), map(operator.not_, is_on_host)):
+            if size_bytes:
+                stride = _sample_stride(size_bytes) if sampled else 1
+                on_device[blocks[index].device][index] = _strided_bytes(blocks[index], size_bytes, stride)
         self.on_device = [
             (list(parts.values()), list(zip(parts, map(Tensor.numel, parts.values()), strict=True)))
             for parts in on_device.values()
         ]
 
     def read_host(self) -> list[Segment]:
-        """Return the bytes of each tensor, with none for those on a device."""
-        if (addresses := list(map(Tensor.data_ptr, self._host_views))) != self._addresses:
-            self._addresses = addresses
-            for address, (index, size, stride) in zip(addresses, self._on_host, strict=True):
-                self._memories[index] = host_memory(address, size)[::stride]
-        return list(map(memoryview.tobytes, self._memories) if self._is_sampled else self._memories)
+        """Return the bytes of each block, with none for those on a device."""
+        if not any(self._host_sizes_bytes):
+            return [b""] * len(self._blocks)
+        addresses = list(map(self._address_of, self._blocks))
+        if not self._is_sampled:
+            return list(map(host_memory, addresses, self._host_sizes_bytes))
+        # The script's modes must not see a tensor that spans the address space.
+        with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+            if addresses != self._addresses:
+                # A tensor whose storage was freed keeps its size, and has the address 0.
+                sizes_bytes = tuple(map(operator.mul, self._host_sizes_bytes, map(bool, addresses)))
+                self._sampler = _HostSampler(addresses, sizes_bytes) if any(sizes_bytes) else None
+                self._addresses = addresses
+            return [b""] * len(addresses) if self._sampler is None else self._sampler.read()
 
 
 class Reading:
@@ -168,17 +245,17 @@ class Reading:
         return self._values
 
 
-def sample(views: Sequence[Tensor]) -> Reading:
-    """Read about SAMPLE_BYTES evenly spaced bytes of each dense tensor.
+def sample(blocks: Blocks) -> Reading:
+    """Read about SAMPLE_BYTES evenly spaced bytes of each block.
 
     The spacing is odd, so a sample covers every byte position within an element.
     """
-    return Reading(Selection(views, sampled=True))
+    return Reading(Selection(blocks, sampled=True))
 
 
-def read(views: Sequence[Tensor]) -> Reading:
-    """Read all bytes of each dense tensor."""
-    return Reading(Selection(views, sampled=False))
+def read(blocks: Blocks) -> Reading:
+    """Read all bytes of each block."""
+    return Reading(Selection(blocks, sampled=False))
 
 
 def fetch(readings: Iterable[Reading]) -> None:

@@ -134,7 +134,7 @@ class Retention:
     def start_review(self, layout: StorageLayout, samples: Reading) -> list[Reading]:
         """Start the readings for `review`. `samples` are those of the current `layout`."""
         old = self.layout
-        if old is None or old.resized():
+        if old is None or (old is not layout and old.resized()):  # the survey has checked the current one
             return []
         probed: list[Tensor] = []
         if self._probe is not None:

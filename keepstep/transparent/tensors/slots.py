@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import operator
 import weakref
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable
@@ -31,7 +32,9 @@ _UNGUARDED_READ_BYTES = 4 << 20
 _GROUP_SLOTS = 64
 
 
-class StorageFlag(enum.IntFlag):
+class StorageFlag(enum.IntEnum):
+    """The bits of `StorageEntry.flags`. The operators of an `IntFlag` are too slow for every frozen weight."""
+
     INITIAL = 1  # unchanged since the first commit point, so a replacement probably builds it too
     CHANGING = 2  # written in place at least once
     UNVERSIONED = 4  # written without moving a version counter: read in full at every step
@@ -102,7 +105,8 @@ class Slots:
         self._groups: dict[int, dict[int, StorageEntry]] = {}
         self._pages: dict[int, list[bytes]] = {}
         self._dirty: set[int] = set()
-        self._reached: dict[StorageEntry, tuple[Tensor, int]] = {}  # in this capture: bytes and version
+        self._reached: dict[StorageEntry, UntypedStorage] = {}  # in this capture
+        self._versions: dict[StorageEntry, int] = {}  # likewise
         self._inline: list[StorageEntry] = []
         self._guarded: list[StorageEntry] = []
         self._readings: list[Reading] = []
@@ -114,6 +118,7 @@ class Slots:
 
     def begin(self) -> None:
         self._reached = {}
+        self._versions = {}
 
     def find(self, storage: UntypedStorage) -> StorageEntry | None:
         entry = self._entries.get(id(storage))
@@ -139,7 +144,8 @@ class Slots:
                 f"a {str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
             )
             self.next_slot += slot is None
-        self._reached[entry] = (memory.view_of(storage), version(tensor))
+        self._reached[entry] = storage
+        self._versions[entry] = version(tensor)
         return entry
 
     def add(self, storage: UntypedStorage, slot: int, flags: int) -> StorageEntry:
@@ -184,8 +190,8 @@ class Slots:
         self._first_capture = False
         self._place()
         self._readings = [
-            memory.read([self._reached[entry][0] for entry in self._inline]),
-            memory.sample([self._reached[entry][0] for entry in self._guarded]),
+            memory.read([self._reached[entry] for entry in self._inline]),
+            memory.sample([self._reached[entry] for entry in self._guarded]),
         ]
         return self._readings
 
@@ -195,7 +201,7 @@ class Slots:
         initial, obtainable = int(StorageFlag.INITIAL), int(StorageFlag.INITIAL | StorageFlag.SHARED)
         for entry in self._with_content - self._reached.keys():
             room[bool(entry.flags & obtainable)] -= entry.size_bytes
-        for entry in sorted(self._reached, key=lambda entry: (entry.size_bytes, entry.slot)):
+        for entry in sorted(self._reached, key=operator.attrgetter("size_bytes", "slot")):
             spare = bool(entry.flags & obtainable)
             limit = min(room[spare], _MAX_CONSTANT_BYTES) if entry.flags & initial else room[spare]
             if entry.size_bytes <= max(limit, pages.PACKED_BYTES) and entry not in self._logged:
@@ -213,7 +219,7 @@ class Slots:
             )
             if is_private and entry.size_bytes <= self._room_bytes and entry not in self._logged:
                 self._room_bytes -= entry.size_bytes
-                self._store(entry, memory.read([self._reached[entry][0]]).values[0])
+                self._store(entry, memory.read([self._reached[entry]]).values[0])
                 self._guarded.remove(entry)
                 self._inline.append(entry)
 
@@ -225,7 +231,7 @@ class Slots:
         suspects = []
         for entry, value in zip(self._guarded, samples, strict=True):
             young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
-            moved = value != entry.sample or entry.version not in (self._reached[entry][1], None)
+            moved = value != entry.sample or entry.version not in (self._versions[entry], None)
             if young or moved or entry.flags & StorageFlag.UNVERSIONED or entry in self._logged:
                 suspects.append(entry)
             entry.sample = value
@@ -236,7 +242,7 @@ class Slots:
         self._place_written(suspects)
         for entry in self._logged:
             entry.flags |= int(StorageFlag.LOGGED)
-        for entry, (_, now) in self._reached.items():
+        for entry, now in self._versions.items():
             entry.age, entry.version = entry.age + 1, now
         self._with_content.difference_update(self._guarded)
         self._with_content.update(self._inline)
@@ -246,7 +252,10 @@ class Slots:
 
     def _store(self, entry: StorageEntry, data: Segment) -> None:
         """Update an inline entry's content, and keep the pages that are unchanged."""
-        old, view = entry.content, memoryview(data)
+        old = entry.content
+        if old is not None and len(old) == 1 and old[0].startswith(data):
+            return
+        view = memoryview(data)
         pieces = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)] or [view]
         if old is None:
             entry.content = tuple(map(bytes, pieces))
@@ -264,16 +273,14 @@ class Slots:
 
     def _note_change(self, entry: StorageEntry) -> None:
         flags = entry.flags if entry.flags & StorageFlag.CHANGING else int(StorageFlag.CHANGING)
-        entry.flags = flags | (
-            int(StorageFlag.UNVERSIONED) if self._reached[entry][1] == entry.version else 0
-        )
+        entry.flags = flags | (int(StorageFlag.UNVERSIONED) if self._versions[entry] == entry.version else 0)
 
     def _check_trusted(self, read_anyway: Collection[StorageEntry]) -> list[StorageEntry]:
         """Look for writes that move no version counter. Returns the entries that must be read in full."""
         trusted = [entry for entry in self._guarded if entry not in read_anyway]
-        on_host = {entry: self._reached[entry][0] for entry in trusted if entry.device_type == "cpu"}
+        on_host = {entry: self._reached[entry] for entry in trusted if entry.device_type == "cpu"}
         # NumPy writes without a version counter. Memory that it can reach cannot be resized.
-        arrays = [entry for entry, data in on_host.items() if not data.untyped_storage().resizable()]
+        arrays = [entry for entry, storage in on_host.items() if not storage.resizable()]
         spans = {
             entry: MemorySpan(on_host[entry].data_ptr(), entry.size_bytes) for entry in (*arrays, *on_host)
         }
@@ -302,14 +309,14 @@ class Slots:
         lap, index = divmod(self._turn, len(trusted))
         entry = trusted[index]
         chunk = lap % len(entry.sums)
-        data = self._reached[entry][0][chunk * memory.CHUNK_BYTES : (chunk + 1) * memory.CHUNK_BYTES]
+        start = chunk * memory.CHUNK_BYTES
+        data = memory.view_of(self._reached[entry])[start : start + memory.CHUNK_BYTES]
         return [] if memory.sums_of([data]) == [entry.sums[chunk]] else [entry]
 
     def _fingerprint(self, entries: list[StorageEntry]) -> None:
         guarded = set(self._guarded) if entries else set()
-        for entry, sums in zip(
-            entries, memory.chunk_sums([self._reached[one][0] for one in entries]), strict=True
-        ):
+        views = [memory.view_of(self._reached[entry]) for entry in entries]
+        for entry, sums in zip(entries, memory.chunk_sums(views), strict=True):
             fingerprint = memory.fingerprint(entry.size_bytes, sums)
             if entry.fingerprint and fingerprint != entry.fingerprint:
                 self._note_change(entry)

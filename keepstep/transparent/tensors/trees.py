@@ -99,7 +99,8 @@ class Copier:
         """Like `_mapping`, but without a loop for the usual state: a dict of tensors for each parameter."""
         if set(map(type, state.values())) == {dict} and max(map(len, state.values())) <= _MAX_ITEMS:
             values = list(chain.from_iterable(map(dict.values, state.values())))
-            if set(map(type, values)) == {Tensor}:
+            parts = [value._local_tensor if type(value) is DTensor else value for value in values]
+            if set(map(type, parts)) == {Tensor}:
                 self.tensors += values
                 return dict(zip(state, map(dict.copy, state.values()), strict=True))
         return self._mapping(state, 0)
