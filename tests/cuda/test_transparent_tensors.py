@@ -13,6 +13,8 @@ from tests.cuda.stub import control
 from tests.support import tensor_scripts as scripts
 from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers, stop_ranks
+from tests.unit.transparent.tensors.test_layout import check_samples
+from tests.unit.worker.tensors.test_guard import check_random_changes
 
 WIDTH = 64
 
@@ -85,6 +87,15 @@ def count_waits() -> None:
 
 def test_capture_batches_its_copies(stub: Lane) -> None:
     stub.spawn(count_waits)
+
+
+def guard_and_sample() -> None:
+    assert len(check_random_changes(seed=0, device="cuda", rounds=100)) > 20
+    check_samples(["cpu", "cuda"])
+
+
+def test_bulk_checks_agree_with_single_ones(lane: Lane) -> None:
+    lane.spawn(guard_and_sample)
 
 
 def probe_subclass() -> None:

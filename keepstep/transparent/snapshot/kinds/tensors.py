@@ -7,12 +7,18 @@ import gc
 import operator
 import sys
 from collections.abc import Sequence
-from itertools import filterfalse, repeat
+from itertools import compress, filterfalse, repeat
 from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.images.nodes import HeapNode
-from keepstep.transparent.snapshot.kinds.base import CaptureContext, Description, ObjectKind, RestoreContext
+from keepstep.transparent.snapshot.kinds.base import (
+    CaptureContext,
+    Description,
+    ObjectKind,
+    RestoreContext,
+    StampGuard,
+)
 from keepstep.transparent.snapshot.kinds.graphs import (
     TOO_LARGE,
     TOO_LARGE_REASON,
@@ -32,6 +38,7 @@ _COMPONENTS = {
     "torch.sparse_csc": ("ccol_indices", "row_indices", "values"),
 }
 _IS_LEAF, _GRADIENT = operator.attrgetter("is_leaf"), operator.attrgetter("grad")
+_IS_SPARSE = operator.attrgetter("is_sparse")
 _PROPERTIES = operator.attrgetter("dtype", "shape", "requires_grad", "is_leaf", "is_meta")
 _HOOKS = tuple(map(operator.attrgetter, ("_backward_hooks", "_post_accumulate_grad_hooks")))
 _DISTRIBUTED_PARTS = tuple(map(operator.attrgetter, ("_local_tensor", "_spec.mesh", "_spec.placements")))
@@ -49,12 +56,21 @@ def _gradient(leaf: Any, storages: StorageStore) -> Any:
     return None
 
 
+def _heap_holds_gradient(leaves: list[Any], storages: StorageStore) -> bool:
+    """Return whether `_gradient` would find one for any of the tensors."""
+    gradients = list(map(_GRADIENT, leaves))
+    has_gradient = list(map(operator.is_not, gradients, repeat(None)))
+    if any(map(_IS_SPARSE, compress(gradients, has_gradient))):
+        return True
+    return not all(map(storages.owns_gradient, compress(leaves, has_gradient)))
+
+
 def _stamped_gradients(tensors: list[Any], storages: StorageStore) -> list[Any] | None:
     """Return the gradients that the heap holds, or None unless each tensor is a leaf or a result like a kept loss."""
     results = list(filterfalse(_IS_LEAF, tensors))
     if not all(is_marked_not_pending(result.grad_fn) and not result.retains_grad for result in results):
         return None
-    if not results and all(map(operator.is_, map(_GRADIENT, tensors), repeat(None))):
+    if not results and not _heap_holds_gradient(tensors, storages):
         return [None] * len(tensors)
     return [_gradient(tensor, storages) if tensor.is_leaf else None for tensor in tensors]
 
@@ -100,6 +116,37 @@ def from_bytes(dtype: str, shape: tuple[int, ...], data: bytes) -> Any:
     return tensor
 
 
+class _DenseLeafGuard:
+    """Stands for the stamps of dense leaves whose gradients are not in the heap, such as parameters."""
+
+    def __init__(self, tensors: list[Any]) -> None:
+        from keepstep.worker.tensors.guard import TensorGuard
+
+        self._metadata = TensorGuard(tensors)
+        self._attributes = self._describe_attributes(tensors, [])
+
+    @staticmethod
+    def _describe_attributes(tensors: list[Any], held: list[Any]) -> tuple[bytes, list[bool]]:
+        attributes = list(map(vars, tensors))
+        held.append(referents := attributes + gc.get_referents(*tensors))
+        return cpython.item_addresses(referents), list(map(bool, attributes))
+
+    def __call__(self, tensors: list[Any], capture: CaptureContext) -> bool:
+        torch = _torch()
+        with torch._C.DisableTorchFunction():
+            try:
+                # Before the check, or another thread could free a storage that the walk then visits.
+                capture.held.append(storages := list(map(torch.Tensor.untyped_storage, tensors)))
+            except RuntimeError:  # a sparse tensor has none
+                return False
+            if self._describe_attributes(tensors, capture.held) != self._attributes:
+                return False
+            if not self._metadata.holds(tensors) or _heap_holds_gradient(tensors, capture.storages):
+                return False
+        capture.add_viewers(storages, tensors)
+        return True
+
+
 class Tensors(ObjectKind):
     """A tensor. `meta` is (what it is, the digest of its pending graph), with its form first in the former.
 
@@ -136,6 +183,15 @@ class Tensors(ObjectKind):
                 return list(zip(*(map(id, part) for part in parts), *values, strict=True))
             except RuntimeError:  # a sparse or nested tensor has no storage or no strides
                 return None
+
+    def guard(self, objects: list[Any], capture: CaptureContext) -> StampGuard | None:
+        torch = _torch()
+        if type(objects[0]) not in (torch.nn.Parameter, torch.Tensor):
+            return None
+        with torch._C.DisableTorchFunction():
+            if not all(map(_IS_LEAF, objects)) or _heap_holds_gradient(objects, capture.storages):
+                return None
+        return _DenseLeafGuard(objects)
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
