@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
@@ -111,19 +112,24 @@ class ScriptState:
         self.collectives = collectives
         self._sites: set[str] = set()
 
-    def capture(self, point: CommitPoint, step: int) -> Captured:
-        """Capture the state at commit point `step`."""
+    def capture(self, point: CommitPoint, step: int, device_wait: DeviceWait | None = None) -> Captured:
+        """Capture the state at commit point `step`. No element of a tensor is read before `device_wait` has ended."""
         stack = point.stack()
         self.tensors.before_capture(point.optimizer, stack)
-        snapshot = self.heap.capture(
-            stack,
-            (
-                point.loss,
-                external_resources.capture(),
-                *self.tensors.optimizer_traits(),
-                *self.collectives.saves.capture(),
-            ),
+        extra = (
+            point.loss,
+            external_resources.capture(),
+            *self.tensors.optimizer_traits(),
+            *self.collectives.saves.capture(),
         )
+        wait = None if device_wait is None else device_wait.finish_within_capture
+        try:
+            snapshot = self.heap.capture(stack, extra, wait)
+            if wait is not None:
+                wait()  # a walk that has failed may not have got that far
+        except BaseException:
+            self.tensors.abandon_capture()
+            raise
         pages, tensor_problems = self.tensors.after_capture()
         site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
         if site not in self._sites:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 import traceback
@@ -20,6 +21,7 @@ from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
+from keepstep.transparent.device_wait import CaptureAbandoned, DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.service import FileJournal
@@ -320,7 +322,12 @@ class CommitCoordinator:
     def _commit(self, point: CommitPoint) -> bool:
         """Return False if there can be no more barriers."""
         session = self._session
-        if self._collectives.wait_idle() and self._pass_barrier(point, record := self._timed_capture(point)):
+        device_wait = DeviceWait(self._collectives.wait_idle, is_deferred=self._may_capture_early())
+        record = None
+        if device_wait.is_deferred or device_wait.finish():
+            with contextlib.suppress(CaptureAbandoned):
+                record = self._timed_capture(point, device_wait)
+        if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:
                 self._store.mark_committed()
                 self._check_record()
@@ -333,6 +340,16 @@ class CommitCoordinator:
         self._stop_barriers(MISALIGNED)
         return False
 
+    def _may_capture_early(self) -> bool:
+        """Return whether the capture may start while the GPU works. Verifying a recovery or skipping it reads tensors."""
+        return (
+            self._captures
+            and self._recovery.settled
+            and not self._recovery.verification_due
+            and not self._session.checks.failed_last
+            and self._collectives.only_device_is_busy()
+        )
+
     def _stop_barriers(self, if_misaligned: str) -> None:
         self._uses_barriers = False
         self._mirror.close()
@@ -343,15 +360,15 @@ class CommitCoordinator:
     # ---- the snapshot ---------------------------------------------------------------------------
 
     @overhead.SNAPSHOT
-    def _timed_capture(self, point: CommitPoint) -> CommitRecord | None:
+    def _timed_capture(self, point: CommitPoint, device_wait: DeviceWait) -> CommitRecord | None:
         """Count the capture as a wait. A rank with more objects is no straggler, and a migration would not help it."""
         waits, began_ns = self._session.groups.waits, time.monotonic_ns()
-        record = self._capture(point)
+        record = self._capture(point, device_wait)
         if not waits.handed_ns:  # or else it is part of the wait that is still open
-            waits.end(began_ns)
+            waits.end(began_ns + device_wait.within_capture_ns)  # a slow GPU does make a straggler
         return record
 
-    def _capture(self, point: CommitPoint) -> CommitRecord | None:
+    def _capture(self, point: CommitPoint, device_wait: DeviceWait) -> CommitRecord | None:
         """Return this commit point's record, or None if it could not be restored."""
         if not self._captures:
             return None
@@ -364,10 +381,11 @@ class CommitCoordinator:
             self._script.tensors.skip_capture()
             return None
         try:
-            self._verify_recovery()
+            if not device_wait.is_deferred:  # or else `_pass_barrier` verifies one that has just ended
+                self._verify_recovery()
             self._census.at_commit_point(step)
             self._mirror.before_capture()
-            captured = self._script.capture(point, step)
+            captured = self._script.capture(point, step, device_wait)
             if (
                 reason := self._script.heap.why_unverified()
                 or self._script.tensors.why_unverified()
@@ -381,6 +399,7 @@ class CommitCoordinator:
             record, problems = self._routes.record(captured)
             problems += self._collectives.problems()
         except Exception as error:  # protection may fail; training must not
+            device_wait.finish_within_capture()  # a failed GPU is no fault of the capture
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None

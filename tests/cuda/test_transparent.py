@@ -65,6 +65,15 @@ def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, t
     assert incident["bit_exact"] and "restarted_in_place" not in incident
 
 
+def test_capture_that_starts_before_the_gpu_is_idle_holds_its_copies(stub: Lane, tmp_path: Path) -> None:
+    job = JobDescription(SCRIPTS / "runs_ahead.py")
+    outcome = check(tmp_path, job, [Kill(9, at="before the last collective")])
+    assert outcome.incidents[0]["restarted_in_place"] == [0]
+    assert any(
+        "before the GPU was idle" in path.read_text() for path in outcome.run_dir.glob("logs/*.stderr")
+    )
+
+
 def fail_communicator_while_a_peer_is_busy() -> None:
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl")

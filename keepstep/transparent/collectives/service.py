@@ -473,6 +473,21 @@ class Collectives:
         finally:
             self._alignment.at_commit_point = False
 
+    def only_device_is_busy(self) -> bool:
+        """Return whether `wait_idle` would wait for the GPU, and for nothing that changes the script's objects.
+
+        Logged collectives and saves run the script's callbacks when they end. And a mere look at the result of a
+        functional collective waits for it, which after a failure never ends.
+        """
+        with self._log.lock:
+            if not (self._log.retains and self._log.is_idle):
+                return False
+        if not has_current_context() or self.saves.any_retained:
+            return False
+        if torch._C._distributed_c10d._get_work_registry_size():
+            return False
+        return bool(self._issuer.direct.poll(self._link)) or not torch.cuda.current_stream().query()
+
     def wait_idle(self) -> bool:
         """Wait until all collectives are complete, across recoveries. False if `misaligned` or released."""
         log, issuer = self._log, self._issuer

@@ -143,7 +143,7 @@ class Heap:
             stack: The frame of `__main__` first. Keepstep's own frames are skipped.
             wait_for_device: Waits until no GPU writes to host memory. It is called once, unless the capture fails
                 earlier: after most of the walk, and before any storage is described or any array or pool is read.
-                It must not raise. It returns whether the script's objects may have changed meanwhile, and they
+                It must raise no `Exception`. It returns whether the script's objects may have changed meanwhile, and they
                 are then walked again.
         """
         is_outdated = False

@@ -237,6 +237,11 @@ class TensorState:
         if stand_ins:
             report_inexact(self._session, f"the gradients of {list_names(stand_ins)} were lost")
 
+    def abandon_capture(self) -> None:
+        """Call instead of `after_capture` if the capture was interrupted."""
+        self._capturer.abandon()
+        self._capture = None
+
     def skip_capture(self) -> None:
         """Call at a commit point without a capture. Nothing is kept for a replacement until the next one."""
         with self._served.lock:
