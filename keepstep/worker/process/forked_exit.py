@@ -89,6 +89,13 @@ def _tear_down_modules(inherited: Collection[str]) -> None:
             left.append(weakref.ref(obj))
     del obj
     gc.collect()
+    sys.unraisablehook = _report_unless_global_is_gone
     for module in [held for ref in left if (held := ref()) is not None]:
         vars(module).clear()
     gc.collect()
+
+
+def _report_unless_global_is_gone(unraisable: sys.UnraisableHookArgs) -> None:
+    """Hide the errors that only the clearing causes, as in SQLAlchemy's hundreds of weak reference callbacks."""
+    if not isinstance(unraisable.exc_value, NameError):
+        sys.__unraisablehook__(unraisable)

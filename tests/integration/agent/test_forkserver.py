@@ -54,6 +54,10 @@ def later():
 
 resource, held = Resource(), Held()
 sys.modules["_ffi.lib"] = object()  # as cffi does, on which cryptography and soundfile build
+# A library that is still referenced, with a callback that expects Python to set its globals to None.
+json.library = sys.modules["library"] = type(sys)("library")
+exec("registry = set(); callback = lambda _: registry", vars(json.library))
+json.reference = weakref.ref(json.library.registry, json.library.callback)
 log = open("log.txt", "w")
 log.write("never closed")
 finalizer = weakref.finalize(resource, print, "finalized")
