@@ -159,7 +159,11 @@ class _GradientColumns(NamedTuple):
         return columns.select([gradient is not None for gradient in gradients])
 
     def select(self, mask: list[bool]) -> _GradientColumns:
-        return self if all(mask) else self._make(list(compress(column, mask)) for column in self)
+        return _GradientColumns(
+            names=list(compress(self.names, mask)),
+            parameters=list(compress(self.parameters, mask)),
+            gradients=list(compress(self.gradients, mask)),
+        )
 
 
 @dataclass(slots=True)

@@ -190,11 +190,11 @@ class Selection:
 
     def __init__(self, blocks: Blocks, *, sampled: bool) -> None:
         self._is_sampled = sampled
-        self._blocks: Sequence[Any] = blocks
+        self._blocks = blocks
         self._address_of: Callable[[Any], int]
         if blocks and isinstance(blocks[0], UntypedStorage):
             self._address_of = UntypedStorage.data_ptr
-            sizes_bytes = list(map(UntypedStorage.nbytes, self._blocks))
+            sizes_bytes = list(map(operator.methodcaller("nbytes"), blocks))
             is_on_host = [block.device.type == "cpu" for block in blocks]
         else:
             self._address_of = Tensor.data_ptr

@@ -135,7 +135,7 @@ class _MetadataGuard:
         # Another thread may have freed an object since its address was taken. So the pointers to the objects are
         # compared first, in the same expression that reads them.
         impl_pointers = map(operator.attrgetter("_cdata"), tensors)
-        storage_pointers = map(torch._C._storage_address, dense)
+        storage_pointers = map(torch._C._storage_address, dense)  # type: ignore[attr-defined]
         pointers_match = map(operator.eq, chain(storage_pointers, impl_pointers), storages + impls)
         valid_levels = chain.from_iterable(compress([self._levels], map(all, [pointers_match])))
         self._contents = list(map(b"".join, valid_levels)) or None
