@@ -115,11 +115,11 @@ class ScriptState:
     def capture(self, point: CommitPoint, step: int, device_wait: DeviceWait | None = None) -> Captured:
         """Capture the state at commit point `step`. No element of a tensor is read before `device_wait` has ended."""
         stack = point.stack()
-        self.tensors.before_capture(point.optimizer, stack)
+        self.tensors.capture.before_capture(point.optimizer, stack)
         extra = (
             point.loss,
             external_resources.capture(),
-            *self.tensors.optimizer_traits(),
+            *self.tensors.capture.optimizer_traits(),
             *self.collectives.saves.capture(),
         )
         wait = None if device_wait is None else device_wait.finish_within_capture
@@ -128,10 +128,10 @@ class ScriptState:
             if wait is not None:
                 wait()  # a walk that has failed may not have got that far
         except BaseException:
-            self.tensors.abandon_capture()
+            self.tensors.capture.abandon_capture()
             raise
-        pages, tensor_problems = self.tensors.after_capture()
-        site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
+        pages, tensor_problems = self.tensors.capture.after_capture()
+        site = f"{snapshot.site}/{self.tensors.capture.optimizer_key(point.optimizer)}"
         if site not in self._sites:
             self._sites.add(site)
             self.heap.mark_established()
@@ -153,7 +153,7 @@ class ScriptState:
         """
         loaders.before_restore()
         external_resources.before_restore()
-        self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
+        self.tensors.restore.begin_restore(state.tensors, point.optimizer, final=final)
         try:
             extra, inexact_reason = self.heap.restore(image, point.stack()), ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail

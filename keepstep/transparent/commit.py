@@ -259,7 +259,7 @@ class CommitCoordinator:
         if not self._is_unrepeatable:
             if was_unrepeatable:
                 session.checks.passed(_UPDATE_CHECK)
-        elif not (self._captures and self._script.tensors.is_first_update):
+        elif not (self._captures and self._script.tensors.capture.is_first_update):
             session.unsupported(COMMUNICATES_LATE)
         else:
             traits.defer_updates(optimizer)
@@ -378,7 +378,7 @@ class CommitCoordinator:
         self._is_paused = self._backoff.may_skip(step) and not is_needed
         if self._is_paused:
             self._routes.skip()
-            self._script.tensors.skip_capture()
+            self._script.tensors.capture.skip_capture()
             return None
         try:
             if not device_wait.is_deferred:  # or else `_pass_barrier` verifies one that has just ended
@@ -388,7 +388,7 @@ class CommitCoordinator:
             captured = self._script.capture(point, step, device_wait)
             if (
                 reason := self._script.heap.why_unverified()
-                or self._script.tensors.why_unverified()
+                or self._script.tensors.capture.why_unverified()
                 or library_limits.why_unverified()
             ):
                 self._census.withhold(reason)
@@ -463,13 +463,13 @@ class CommitCoordinator:
             due, self._recovery.verification_due = self._recovery.verification_due, False
         if not due:
             return
-        report_inexact(session, self._script.tensors.verify_recovery())
+        report_inexact(session, self._script.tensors.restore.verify_recovery())
         if self._is_unrepeatable:  # the failure was faster than the report of that
             report_inexact(session, FIRST_COMMUNICATION)
         plan = session.machine.recovery_plan
         rebuilt = plan is not None and Course.REBUILD in plan.courses.values()
         # Nothing can be compared with a rank that has no replica, but it ran the same code as this one.
-        if rebuilt and (written := self._script.tensors.missed_writes()):
+        if rebuilt and (written := self._script.tensors.restore.missed_writes()):
             report_inexact(
                 session, f"the script changed {list_names(written)} without the snapshots noticing"
             )

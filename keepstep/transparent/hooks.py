@@ -149,7 +149,7 @@ class _Hooks:
             self._in_step
             or self._ended
             or os.getpid() != self._pid
-            or not observer.tensor_state.is_commit_point(optimizer)
+            or not observer.tensor_state.capture.is_commit_point(optimizer)
         ):
             return original(optimizer, *args, **kwargs)
         if threading.current_thread() is not threading.main_thread():
@@ -169,7 +169,7 @@ class _Hooks:
         committed = in_update = False
         has_closure = any(map(callable, (*args[:1], kwargs.get("closure"))))
         has_arguments = sum(value is not None for value in (*args, *kwargs.values())) > has_closure
-        is_continuation = not has_closure and observer.tensor_state.continues_step(optimizer)
+        is_continuation = not has_closure and observer.tensor_state.capture.continues_step(optimizer)
 
         def commit(loss: object) -> object:
             nonlocal committed, in_update
@@ -223,7 +223,7 @@ class _Hooks:
                 self._in_step = False
                 restore_device()
         zero.broadcast(optimizer)
-        observer.tensor_state.step_returned(optimizer, is_continuation=is_continuation)
+        observer.tensor_state.capture.step_returned(optimizer, is_continuation=is_continuation)
         return result
 
     def script_ended(self, *, succeeded: bool) -> None:

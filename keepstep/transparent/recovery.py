@@ -123,7 +123,9 @@ class RecoveryThread:
             case ServeState():
                 # Only a donor that has stopped at a commit point has no collective in flight.
                 is_idle = not self.migration.stale
-                attempt(session, lambda _: self._tensors.offer(action, nccl_is_idle=is_idle), generation)
+                attempt(
+                    session, lambda _: self._tensors.serving.offer(action, nccl_is_idle=is_idle), generation
+                )
             case LoadCheckpoint(recovery_plan=recovery_plan):
                 session.log(f"rollback: {recovery_plan.reason}")
                 session.await_restart()
@@ -135,17 +137,17 @@ class RecoveryThread:
         started_s = time.monotonic()
         session.segment.enter(Phase.WAITING)
         self.migration.before_connect(generation)
-        self._tensors.withdraw()
+        self._tensors.serving.withdraw()
         self._collectives.disconnect()
         self._restart_if_certain(generation)
         open_fabric(session, generation)
         assert session.store is not None
-        self._tensors.before_rendezvous(session.store)
-        held_key, machine = f"held/{self._tensors.shard()}", session.machine
+        self._tensors.peers.publish(session.store)
+        held_key, machine = f"held/{self._tensors.peers.shard()}", session.machine
         if machine.has_state and not machine.needs_mirror and session.worker in generation.ranks:
             session.store.set(held_key, "1")
         rendezvous(session, generation)
-        self._tensors.after_rendezvous(session.store)
+        self._tensors.peers.adopt(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
             self._collectives.connect(generation)
         if self.receiver is not None:
@@ -155,7 +157,7 @@ class RecoveryThread:
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
-                session.machine.shard = session.machine.held_shard = self._tensors.shard()
+                session.machine.shard = session.machine.held_shard = self._tensors.peers.shard()
                 session.groups.set_state(aborted=False)
                 session.dispatch(Connected(generation=generation.number))
 
@@ -195,10 +197,10 @@ class RecoveryThread:
         with session.lock:
             serving, session.serving = session.serving, None
         is_peer = not receives and Course.REBUILD in recovery_plan.courses.values()
-        if serving is None and is_peer and self._tensors.held_for_peers():
+        if serving is None and is_peer and self._tensors.mirroring.held_for_peers():
             serving = ServeState(targets=(), recovery_plan=recovery_plan)
         if serving is not None:
-            self._tensors.offer(serving, nccl_is_idle=True)
+            self._tensors.serving.offer(serving, nccl_is_idle=True)
         if self.receiver is not None and receives:
             action: ReceiveState | RebuildState = ReceiveState(sources=sources, recovery_plan=recovery_plan)
             if course is Course.REBUILD:

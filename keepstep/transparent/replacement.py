@@ -66,7 +66,7 @@ class Replacement:
         self._restored = False
         self._inexact_reason = ""
         recovery.receiver = self
-        script.tensors.learn_replicas(self._newest.state.tensors)
+        script.tensors.restore.learn_replicas(self._newest.state.tensors)
         sandbox.load_history(self._newest.route.files)
         script.collectives.load_results(self._newest.route.setup_results)
 
@@ -203,7 +203,7 @@ class Replacement:
                 if isinstance(action, RebuildState) or (is_private and self._rebuilder.reaches(lineage)):
                     result = self._rebuilder.rebuild(lineage)
                 else:
-                    result = self._script.tensors.receive(action)
+                    result = self._script.tensors.restore.receive(action)
         except RestoreError as error:
             self.fail(str(error))
         with session.lock:

@@ -73,7 +73,7 @@ class TransparentWorker:
         tensors = TensorState(session)
         collectives = Collectives(session, tensors.peers.shards)
         tensors.inject(faults)
-        script = self._script = ScriptState(Heap(tensors), tensors, collectives)
+        script = self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
         session.checks.on_disabled = self._stop_protecting
         if session.groups.observing:
             collectives.stop_logging()

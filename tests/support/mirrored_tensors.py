@@ -23,7 +23,7 @@ class MirroredJob(Job):
         self._client, self._lineage = nodes.client(), Lineage()
         self.mirror = ShardMirror(
             self._client,
-            lambda: Shard(self.lost.tensors.mirrored_optimizers()),
+            lambda: Shard(self.lost.tensors.mirroring.mirrored_optimizers()),
             CODEC,
             collectives=lambda: 0,
             on_change=lambda coverage: None,
@@ -31,7 +31,7 @@ class MirroredJob(Job):
             resumes_script=True,
         )
         self.mirror.assign("node", 1, 0)
-        self.lost.tensors.set_mirrored(True)
+        self.lost.tensors.mirroring.set_mirrored(True)
         self.lost.session.store = None  # no other rank looks for replicas
 
     def train(self, steps: int) -> None:
@@ -40,7 +40,7 @@ class MirroredJob(Job):
             rank.segment()
             rank.capture()
             self._lineage = self._lineage.extend(Attempt(0, rank.step))
-            optimizer, contents = rank.script.optimizer(rank.step), rank.tensors.mirrored_contents()
+            optimizer, contents = rank.script.optimizer(rank.step), rank.tensors.mirroring.mirrored_contents()
             covered = self.mirror.log_update(self._lineage, optimizer, attachments=contents)
             assert covered or not rank.step, self.mirror.coverage
             rank.update()
@@ -63,10 +63,10 @@ class MirroredJob(Job):
         [reader] = self._client.lookup(1, None)
         with contextlib.closing(reader), replacement.running():
             source = MirrorSource(reader, self._lineage)
-            replacement.tensors.rebuild(source)
+            replacement.tensors.restore.rebuild(source)
             optimizer.step()
             replacement.tensors.after_update(optimizer)
-            assert source.verify(replacement.tensors.mirrored_optimizers()) == ""
+            assert source.verify(replacement.tensors.mirroring.mirrored_optimizers()) == ""
         replacement.session.machine.step_count = self.lost.step
         return replacement
 
@@ -83,9 +83,9 @@ class MirroredJob(Job):
         with contextlib.closing(reader), successor.running():
             assert stashed_lineage(reader) == self._lineage
             stash = Stash(reader)
-            assert successor.tensors.receive_stored(stash) == []
+            assert successor.tensors.restore.receive_stored(stash) == []
         successor.session.machine.step_count = self.lost.step
-        return successor, stash.verify(successor.tensors.mirrored_optimizers())
+        return successor, stash.verify(successor.tensors.mirroring.mirrored_optimizers())
 
 
 @contextlib.contextmanager

@@ -25,6 +25,7 @@ from keepstep.transparent import tensors
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import optimizers
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.pages import differences
 from keepstep.worker.session.inexact import InexactReasons
 
 SMALL, LARGE = 8, 1030  # widths of a model that is always copied, and of one that is served live
@@ -158,17 +159,17 @@ class Rank:
     def capture(self) -> Snapshot:
         state, script = self.tensors, self.script
         with self.running():
-            state.before_capture(script.optimizer(self.step))
+            state.capture.before_capture(script.optimizer(self.step))
             heap = {
-                name: (state.describe(tensor.untyped_storage(), tensor), Geometry.of(tensor))
+                name: (state.storages.describe(tensor.untyped_storage(), tensor), Geometry.of(tensor))
                 for name, tensor in script.heap().items()
             }
-            names = [state.named().get(id(optimizer.state)) for optimizer in script.optimizers]
+            names = [state.storages.named().get(id(optimizer.state)) for optimizer in script.optimizers]
             queues = [
                 {name: value.copy() for name, value in vars(optimizer).items() if isinstance(value, deque)}
                 for optimizer in script.optimizers
             ]
-            self.snapshot = Snapshot(self.step, heap, names, queues, *state.after_capture())
+            self.snapshot = Snapshot(self.step, heap, names, queues, *state.capture.after_capture())
         return self.snapshot
 
     def update(self) -> None:
@@ -187,12 +188,12 @@ class Rank:
     def restore(self, snapshot: Snapshot) -> None:
         state, script = self.tensors, self.script
         with self.running():
-            state.begin_restore(snapshot.pages, script.optimizer(snapshot.step), final=True)
+            state.restore.begin_restore(snapshot.pages, script.optimizer(snapshot.step), final=True)
             own = script.heap()
             script.held.clear()
             for name, (description, geometry) in snapshot.heap.items():
                 existing = own[name].untyped_storage() if name in own else None
-                storage = state.materialize(description, existing)
+                storage = state.storages.materialize(description, existing)
                 if isinstance(own.get(name), nn.Parameter):
                     assert storage is existing
                 else:
@@ -202,9 +203,9 @@ class Rank:
             ):
                 vars(optimizer).update(queues)
                 if name is not None:
-                    optimizer.state = state.resolve(name)
+                    optimizer.state = state.storages.resolve(name)
             for name, tensor in script.heap().items():
-                assert state.describe(tensor.untyped_storage(), tensor) == snapshot.heap[name][0]
+                assert state.storages.describe(tensor.untyped_storage(), tensor) == snapshot.heap[name][0]
 
 
 class Job:
@@ -236,11 +237,11 @@ class Job:
         return replacement
 
     def offer(self, source: Rank | None = None) -> None:
-        (source or self.survivor).tensors.offer(ServeState(targets=(1,), recovery_plan=self._plan))
+        (source or self.survivor).tensors.serving.offer(ServeState(targets=(1,), recovery_plan=self._plan))
 
     def receive(self, replacement: Rank, source: int = 0, *others: int) -> Any:
         with replacement.running():
-            result = replacement.tensors.receive(
+            result = replacement.tensors.restore.receive(
                 ReceiveState(sources=(source, *others), recovery_plan=self._plan)
             )
         replacement.session.machine.step_count = self.lost.step
@@ -258,8 +259,8 @@ class Job:
     def verify(self, replacement: Rank) -> str:
         """Run the replacement's segment, and return the verdict at the next commit point."""
         replacement.segment()
-        assert self.survivor.tensors.verify_recovery() == ""
-        return replacement.tensors.verify_recovery()
+        assert self.survivor.tensors.restore.verify_recovery() == ""
+        return replacement.tensors.restore.verify_recovery()
 
     def assert_continues(self, replacement: Rank) -> None:
         """Check that the replacement, after `replace`, does what the lost rank would have done."""
@@ -267,7 +268,7 @@ class Job:
         for _ in range(2):
             for rank in (self.lost, replacement):
                 rank.capture()
-            assert not self.lost.tensors.differences(self.lost.snapshot.pages, replacement.snapshot.pages)
+            assert not differences(self.lost.snapshot.pages, replacement.snapshot.pages)
             for rank in (self.lost, replacement):
                 rank.update()
                 rank.segment()

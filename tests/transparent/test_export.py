@@ -12,7 +12,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 from keepstep.checkpoint.safetensors_export import SafetensorsExport
-from keepstep.transparent.tensors.state import SMALL_BYTES
+from keepstep.transparent.tensors.heap_storages import SMALL_BYTES
 from tests.transparent.harness import JobDescription, Kill, assert_continues, run_baseline, run_protected
 from tests.transparent.test_checkpoints import newest, step_of, without_replacements
 

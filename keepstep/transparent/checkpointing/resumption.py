@@ -96,7 +96,7 @@ class Resumption:
         self._adaptation: RecordAdaptation | None = None
         if edits or (merges and record.route.first_heaps):
             self._adaptation = RecordAdaptation(
-                self._record, edits, script.tensors.constant_row, merges=merges
+                self._record, edits, script.tensors.capture.constant_row, merges=merges
             )
             script.collectives.rename_results(self._adaptation.results)
             if merges:
@@ -104,7 +104,7 @@ class Resumption:
                 broadcast_paths.current = broadcast_paths.BroadcastPaths(stored.inputs.texts, overridden)
         if merges and observer.changes(stored.header.identity):  # a restart would fail in the same way
             session.checkpoints.on_warm_up_error = lambda error: self._reject(_SETUP_FAILED.format(error))
-        script.tensors.learn_replicas(record.state.tensors)
+        script.tensors.restore.learn_replicas(record.state.tensors)
         script.collectives.load_results(record.route.setup_results)
 
     def fail(self, reason: str, *, retry: bool = False) -> None:
@@ -142,7 +142,7 @@ class Resumption:
         tensors = self._script.tensors
         assert self._mirror is not None
         tensors.after_update(optimizer)
-        self._inexact_reasons.append(self._mirror.verify(tensors.mirrored_optimizers()))
+        self._inexact_reasons.append(self._mirror.verify(tensors.mirroring.mirrored_optimizers()))
         self._old_settings.close()
         self._resume(optimizer)
 
@@ -178,11 +178,11 @@ class Resumption:
         self._check_identity()  # the restore has imported the libraries that the script needed later
         if MIRROR in header.contents:
             self._mirror = stored_mirror(stored.reader, header.contents[MIRROR])
-            self._script.tensors.rebuild(self._mirror)
+            self._script.tensors.restore.rebuild(self._mirror)
             return dataclasses.replace(restored, update_due=True)
         values = serialization.from_bytes(stored.values)
         served_tensors = StoredTensors(header.contents["cuts"], values, stored.reader.tensors)
-        self._inexact_reasons += self._script.tensors.receive_stored(served_tensors)
+        self._inexact_reasons += self._script.tensors.restore.receive_stored(served_tensors)
         return restored
 
     def _resume(self, optimizer: Optimizer) -> None:

@@ -100,7 +100,7 @@ class SnapshotCheckpointer:
         self._writer.wait()
 
     def _stage_own(self, should_copy: Callable[[int], bool]) -> Callable[[], CheckpointPart]:
-        with self._script.tensors.served_tensors() as served_tensors:
+        with self._script.tensors.serving.served_tensors() as served_tensors:
             copy = should_copy(
                 sum(piece.nbytes for piece in served_tensors.pieces.values()) if served_tensors else 0
             )
@@ -122,7 +122,7 @@ class SnapshotCheckpointer:
             raise CheckpointError(NOT_CAPTURED)
         if problem := parts.why_incomplete(served_tensors, record):
             raise CheckpointError(problem)
-        named, notes = self._models.names(tensors.mirrored_optimizers())
+        named, notes = self._models.names(tensors.mirroring.mirrored_optimizers())
         history = self._history()
         for entry in secondary_weights(self._models, named, history, notes):
             named.append(entry)
@@ -199,7 +199,7 @@ class SnapshotCheckpointer:
         self._writer.join()
         record = self._record if rank == self._rank else self._fetch(rank)
         assert record is not None  # `position` has found it
-        with tensors.served_tensors() as served_tensors:
+        with tensors.serving.served_tensors() as served_tensors:
             if served_tensors is not None and parts.completes(served_tensors, record):
                 problem = parts.why_incomplete(served_tensors, record)
                 if not problem:
@@ -217,10 +217,10 @@ class SnapshotCheckpointer:
                 served_tensors.pieces if served_tensors else {},
             )
             pieces, described, notes = copy_mirror(
-                self._session, rank, self._models, tensors.mirrored_optimizers(), shared, served
+                self._session, rank, self._models, tensors.mirroring.mirrored_optimizers(), shared, served
             )
             if rank == self._rank:  # replaying a mirror gives only what the optimizers hold
-                named, _ = self._models.names(tensors.mirrored_optimizers())
+                named, _ = self._models.names(tensors.mirroring.mirrored_optimizers())
                 for entry in secondary_weights(self._models, named, self._history(), notes):
                     notes.absent += entry.paths
             return write_part(

@@ -20,10 +20,10 @@ def storage_id(tensor: Tensor) -> int:
 
 
 class StorageHistory:
-    """This worker's storages as of its snapshot `tensor_pages`. Use it within `TensorState.served_tensors`."""
+    """This worker's storages as of its snapshot `tensor_pages`. Use it within `StateServing.served_tensors`."""
 
     def __init__(self, tensors: TensorState, tensor_pages: Sequence[bytes]) -> None:
-        self._slot_of = tensors.slot_of
+        self._slot_of = tensors.capture.slot_of
         self._layout = tensors.layout
         self._rows = pages.decode(tensor_pages).rows
 

@@ -108,7 +108,7 @@ class DrillRunner:
                 configure_nccl(session)
             torch._dynamo.trace_rules.add("keepstep")
             tensors, collectives = TensorState(session), Collectives(session)
-            self._script = ScriptState(Heap(tensors), tensors, collectives)
+            self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
             self._warm_up = WarmUp(self._script)
             with contextlib.suppress(Exception):  # a spare reports that
                 compiler_loading.load_compiler()  # as early as a spare, so that the drill covers it
@@ -180,7 +180,7 @@ class DrillRunner:
                 self._script.tensors.after_update(optimizer)
                 source, self._rebuilding = self._rebuilding, None
                 if source is not None and (
-                    inexact := source.verify(self._script.tensors.mirrored_optimizers())
+                    inexact := source.verify(self._script.tensors.mirroring.mirrored_optimizers())
                 ):
                     self._finish("failed", inexact)
                 self._finish_if_restore_only()
@@ -215,7 +215,7 @@ class DrillRunner:
             self._check_restore()
         if mirror_copy.is_copy(self._case.manifest):
             self._rebuilding = mirror_copy.source(self._case.manifest, self._case.tensors)
-            self._script.tensors.rebuild(self._rebuilding)
+            self._script.tensors.restore.rebuild(self._rebuilding)
             log("the tensors are rebuilt from the rank's mirror")
         else:
             self._receive()
@@ -260,7 +260,7 @@ class DrillRunner:
         tls = None if self._tls is None else self._tls.server()
         with contextlib.closing(StateServer("127.0.0.1", self._identity.token, tls=tls)) as server:
             server.offer(case.START, self._case.manifest, self._case.tensors)
-            self._script.tensors.receive_from([server.address], case.START)
+            self._script.tensors.restore.receive_from([server.address], case.START)
 
     def _compare(self, ours: CommitState) -> NoReturn:
         log("the steps are repeated")

@@ -297,7 +297,7 @@ class DrillSource:
         own = tensors.peers.own
         if own is None or (private := self._constants.private(record, own["ranks"])) is None:
             return None
-        manifest, buffers = constants.without(tensors.export(), private)
+        manifest, buffers = constants.without(tensors.serving.export(), private)
         plan = self._plan(drill, record, manifest.state_bytes)
         if plan is None or plan.scope is DrillScope.WARM_UP:
             return plan
@@ -309,7 +309,7 @@ class DrillSource:
 
     def _serve_mirror(self, server: StateServer, drill: _Drill, record: CommitRecord) -> DrillPlan | None:
         session, shared = self._session, left_to_peers(record.state.tensors)
-        with self._script.tensors.served_tensors() as served:
+        with self._script.tensors.serving.served_tensors() as served:
             if served is None:
                 return None
             with mirror_copy.opened(session, shared, served.pieces, drill.clock) as reader:

@@ -35,7 +35,7 @@ class TransparentMirror:
         self._tensors = tensors
         self._assignment = MirrorAssignment(
             session,
-            lambda: shard_of(tensors.mirrored_optimizers()),
+            lambda: shard_of(tensors.mirroring.mirrored_optimizers()),
             cancelled=lambda: session.groups.aborted,
             resumes_script=True,
         )
@@ -78,24 +78,25 @@ class TransparentMirror:
     def before_capture(self) -> None:
         """Make the coming snapshot complement the mirror, if there is one."""
         self._follow()
-        if self._tensors.exceeds_replica():
+        if self._tensors.mirroring.exceeds_replica():
             self._assignment.require()
         if self.assigned and not self._has_hook_tables:  # or a drill would see them appear in the next step
             self._has_hook_tables = True
-            create_hook_tables(shard_of(self._tensors.mirrored_optimizers()))
+            create_hook_tables(shard_of(self._tensors.mirroring.mirrored_optimizers()))
         self._mirror.remove_hooks()  # a snapshot would take them for the script's
-        self._tensors.set_mirrored(self.assigned)
+        self._tensors.mirroring.set_mirrored(self.assigned)
 
     def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
         """Send the update that leads to `lineage` and wait for the mirror, if its snapshot was `stored`."""
         self._follow()
-        obstacle, self.covered = self._tensors.mirror_obstacle(), False
+        obstacle, self.covered = self._tensors.mirroring.mirror_obstacle(), False
         if obstacle is None or not stored or not self.assigned:
             return
         if obstacle := obstacle or (ARGUMENTS if point.has_arguments and point.has_closure else ""):
             self._give_up(obstacle)
             return
-        optimizer, contents = zero.local_optimizer(point.optimizer), self._tensors.mirrored_contents()
+        optimizer = zero.local_optimizer(point.optimizer)
+        contents = self._tensors.mirroring.mirrored_contents()
         if point.has_arguments:
             self._mirror.note_arguments(optimizer)
         for _ in range(_NODES_PER_STEP):

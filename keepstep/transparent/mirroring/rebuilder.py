@@ -105,8 +105,8 @@ class TransparentRebuilder:
         started_s = time.monotonic()
         with self._reading(lineage) as reader:
             source = Stash(reader)
-            inexact = self._tensors.receive_stored(source)
-        inexact += filter(None, [source.verify(self._tensors.mirrored_optimizers())])
+            inexact = self._tensors.restore.receive_stored(source)
+        inexact += filter(None, [source.verify(self._tensors.mirroring.mirrored_optimizers())])
         if not source.has_checksum:
             report_assumed(self._session, [STASHED_TENSORS])
         for reason in inexact:
@@ -126,7 +126,7 @@ class TransparentRebuilder:
                 source = MirrorSource(
                     reader, lineage, functools.partial(shared_tensors.fetch, self._session, holders)
                 )
-                self._tensors.rebuild(source)
+                self._tensors.restore.rebuild(source)
         except Exception as error:
             self._done.set_exception(error)
             return False
@@ -140,7 +140,7 @@ class TransparentRebuilder:
         self._mirror.adopt(source.rebuilt)
         try:
             self._tensors.after_update(optimizer)
-            if inexact := source.verify(self._tensors.mirrored_optimizers()):
+            if inexact := source.verify(self._tensors.mirroring.mirrored_optimizers()):
                 self._session.inexact.mark(inexact, once=True)
             self._done.set_result(source.result())
         except Exception as error:

@@ -48,7 +48,7 @@ def stash_tensors(session: Session, tensors: TensorState, rank: int, generation:
         MirrorError: If the agent rejects them, or the script keeps writing to them.
     """
     for _ in range(_ATTEMPTS):
-        with tensors.served_tensors() as served_tensors:
+        with tensors.serving.served_tensors() as served_tensors:
             if served_tensors is None:
                 raise MirrorError("it has not made an update yet")
             size_bytes = sum(data.numel() for data in served_tensors.pieces.values())
@@ -65,9 +65,9 @@ def stash_tensors(session: Session, tensors: TensorState, rank: int, generation:
 
 def stash_shared(session: Session, tensors: TensorState, rank: int, generation: int) -> None:
     """Store the tensors that mirrors leave to peers with the worker's agent. Raises MirrorError."""
-    if not (fingerprints := tensors.held_for_peers()):
+    if not (fingerprints := tensors.mirroring.held_for_peers()):
         return
-    with tensors.served_tensors() as served_tensors:
+    with tensors.serving.served_tensors() as served_tensors:
         if served_tensors is None:
             raise MirrorError("it has not made an update yet")
         pieces = {shared_tensors.PREFIX + name: served_tensors.pieces[HELD + name] for name in fingerprints}

@@ -43,6 +43,7 @@ class Capturer:
 
     Attributes:
         active: Whether the heap is being captured.
+        current: The last result of `begin`, until the update.
         layout: The storages at the last survey.
         states: The names of the optimizers' `state` objects at the last survey, by id.
         stepping: The ids of the parameters that this commit point's update changes.
@@ -52,6 +53,7 @@ class Capturer:
 
     def __init__(self, served_state: ServedState, commit_points: CommitPoints, peers: Peers) -> None:
         self.active = self.mirrored = self.is_first_update = False
+        self.current: OptimizerCapture | None = None
         self.states: dict[int, Any] = {}
         self.stepping: set[int] = set()
         self._served = served_state

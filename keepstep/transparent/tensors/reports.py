@@ -132,7 +132,7 @@ class StateReports:
 
     def _describe(self, layout: StorageLayout, step: int) -> None:
         session, self.described = self._session, True
-        worker, rank, identity = session.worker, session.rank, self._tensors.shard()
+        worker, rank, identity = session.worker, session.rank, self._tensors.peers.shard()
         assert rank is not None
         labels = layout.labels()
         grouped: dict[str, dict[str, Region]] = {PARAMETERS: {}, OPTIMIZER: {}}
@@ -149,7 +149,9 @@ class StateReports:
                 if step == self._first_step:
                     digests[part] = _sampled_digest(tensors)
         parts.append(
-            state_part("", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.inline_bytes()})
+            state_part(
+                "", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.capture.inline_bytes()}
+            )
         )
         timeouts.measure(session, layout.total_bytes, started_now=step == self._first_step)
         if step == self._first_step:

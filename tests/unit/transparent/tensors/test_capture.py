@@ -69,13 +69,13 @@ class DivergesAt(Script):
 def test_replicas_have_one_shard():
     job = Job(Script)
     job.train(3)
-    assert job.survivor.tensors.shard() == job.lost.tensors.shard() != ""
+    assert job.survivor.tensors.peers.shard() == job.lost.tensors.peers.shard() != ""
 
 
 def test_ranks_with_different_gradients_have_no_replica():
     job = Job(DivergesAt)
     job.train(3)
-    assert job.survivor.tensors.shard() != job.lost.tensors.shard()
+    assert job.survivor.tensors.peers.shard() != job.lost.tensors.peers.shard()
     assert [type(problem) for problem in job.lost.snapshot.problems] == [Alone]
 
 
@@ -92,9 +92,9 @@ def test_replacement_learns_its_shard_from_the_survivors():
     job = Job(DivergesAt)
     job.train(2)
     replacement, store = job.warm_up(), type(job.survivor.session.store)()
-    job.survivor.tensors.before_rendezvous(store)
-    replacement.tensors.after_rendezvous(store)
-    assert replacement.tensors.shard() == job.lost.tensors.shard()
+    job.survivor.tensors.peers.publish(store)
+    replacement.tensors.peers.adopt(store)
+    assert replacement.tensors.peers.shard() == job.lost.tensors.peers.shard()
 
 
 def test_state_that_is_not_dense_is_a_problem():

@@ -36,12 +36,12 @@ def test_result_does_not_depend_on_the_other_replica(other):
             if other == "disconnects":
                 raise ConnectionResetError
 
-    extra.tensors._source.on_chunk = on_chunk
+    extra.tensors.serving.source.on_chunk = on_chunk
     replacement = job.warm_up()
     if other == "unneeded":
         replacement.session.identity.node = job.survivor.session.identity.node
     elif other != "lacks a tensor":
-        job.survivor.tensors._source.on_chunk = lambda count: has_sent.wait(20)
+        job.survivor.tensors.serving.source.on_chunk = lambda count: has_sent.wait(20)
 
     result = job.receive(replacement, 2, 0)  # worker 1 prefers the second one
 

@@ -152,4 +152,4 @@ def test_state_that_is_part_of_a_larger_tensor_is_an_obstacle():
         state["exp_avg"] = torch.zeros(8)[:2]
         job.lost.segment()
         job.lost.capture()
-        assert "exp_avg is part of a larger tensor" in job.lost.tensors.mirror_obstacle()
+        assert "exp_avg is part of a larger tensor" in job.lost.tensors.mirroring.mirror_obstacle()

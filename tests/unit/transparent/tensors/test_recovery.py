@@ -29,7 +29,7 @@ def test_ordinary_script_costs_no_copies_and_no_second_gradients():
     gradient = weakref.ref(job.survivor.script.model[0].weight.grad)
     job.survivor.script.after(3)
     assert gradient() is None
-    manifest, _ = job.survivor.tensors.export()
+    manifest, _ = job.survivor.tensors.serving.export()
     values = serialization.from_bytes(manifest.values)
     assert (
         sorted(values["samples"])
@@ -82,7 +82,8 @@ def test_write_that_the_guard_misses_is_reported_and_repaired():
     assert "optimizer0/params/0" in job.verify(replacement)
     assert torch.equal(replacement.script.model[0].weight, job.survivor.script.model[0].weight)
     assert (
-        "optimizer0/params/0" in serialization.from_bytes(job.survivor.tensors.export()[0].values)["volatile"]
+        "optimizer0/params/0"
+        in serialization.from_bytes(job.survivor.tensors.serving.export()[0].values)["volatile"]
     )
 
 

@@ -1,0 +1,63 @@
+"""`StateMirroring`: the part of `TensorState` that tells a rank's mirror what to hold."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.transparent.tensors import (
+    optimizers,
+)
+from keepstep.transparent.tensors.capture import Capturer
+from keepstep.transparent.tensors.division import mirrored_optimizers
+from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.served_state import (
+    ServedState,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+class StateMirroring:
+    """Divides the tensors between the snapshot and the mirror.
+
+    Methods run on the training thread, or while it waits, unless noted.
+    """
+
+    def __init__(
+        self, served: ServedState, commit_points: optimizers.CommitPoints, peers: Peers, capturer: Capturer
+    ) -> None:
+        self._served = served
+        self._commit_points = commit_points
+        self._peers = peers
+        self._capturer = capturer
+
+    def exceeds_replica(self) -> bool:
+        """Before a capture, return whether tensors that no replica holds have exceeded the last snapshot."""
+        return self._capturer.compare()
+
+    def set_mirrored(self, mirrored: bool) -> None:
+        """Say whether the coming snapshots must hold what a mirror lacks."""
+        self._capturer.mirrored = mirrored
+
+    def mirror_obstacle(self) -> str | None:
+        """After a capture, return "" or why a mirror cannot complete it. None if it was not taken for one."""
+        division = None if self._capturer.current is None else self._capturer.current.division
+        return None if division is None else division.obstacle
+
+    def mirrored_optimizers(self) -> dict[str, Optimizer]:
+        """Return the optimizers whose parameters and state a mirror must hold, by name."""
+        return mirrored_optimizers(self._commit_points.alive())
+
+    def mirrored_contents(self) -> dict[str, Tensor]:
+        """After a capture, return the other storages that a mirror must hold, by fingerprint."""
+        shared = set(() if self._capturer.current is None else self._capturer.current.shared)
+        return {name: data for name, data in self._served.slots.contents().items() if name not in shared}
+
+    def held_for_peers(self) -> list[str]:
+        """Return the fingerprints of the served storages that other ranks' mirrors may lack. Any thread."""
+        with self._served.lock:
+            return self._served.slots.held_for_peers() if self._peers.is_alone else []
