@@ -183,7 +183,9 @@ class InlineStorages:
     def owns_gradient(self, tensor: torch.Tensor) -> bool:
         return False
 
-    def describe(self, storage: torch.UntypedStorage, tensor: torch.Tensor) -> Hashable:
+    def describe(
+        self, storage: torch.UntypedStorage, tensor: torch.Tensor, *aliases: torch.Tensor
+    ) -> Hashable:
         if (path := self._tensors.get(storage._cdata)) is not None:
             return path
         if storage.device.type != "cpu":

@@ -24,10 +24,10 @@ class StorageStore(Protocol):
     def owns_gradient(self, tensor: Tensor) -> bool:
         """Return whether the heap must leave `tensor.grad` alone, if that is dense."""
 
-    def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
+    def describe(self, storage: UntypedStorage, tensor: Tensor, *aliases: Tensor) -> Hashable:
         """Return a small value from which `materialize` gets the storage back.
 
-        Called once per capture for each reachable storage, with one of the tensors that view it. A large
+        Called once per capture for each reachable storage, with the tensors that view it. A large
         numpy array arrives as a uint8 tensor over its memory, and as the same storage in every capture.
         """
 

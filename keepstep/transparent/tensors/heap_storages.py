@@ -78,7 +78,7 @@ class HeapStorages:
         description = self._restore.current.binder.descriptions.get(id(local.untyped_storage()))
         return description is not None and f"/{StorageRole.PARAMETER.value}/" in description[1]
 
-    def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
+    def describe(self, storage: UntypedStorage, tensor: Tensor, *aliases: Tensor) -> Hashable:
         """Return a small plain value from which `materialize` gets the storage."""
         layout, restore, key = self._capturer.layout, self._restore.current, id(storage)
         slots = self._served.slots
@@ -100,7 +100,7 @@ class HeapStorages:
         if restore is not None or not self._capturer.active:
             entry = slots.find(storage)
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
-        return slots.reach(storage, tensor).description
+        return slots.reach(storage, tensor, aliases=aliases).description
 
     def _describe_scratch(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Give each range that is still needed a slot of its own."""

@@ -55,7 +55,7 @@ class StorageEntry:
     flags: int
     label: str = ""
     age: int = 0  # captures that have read it
-    version: int | None = None
+    version: frozenset[int] | None = None  # the counters of the tensors that view it
     sample: Segment = b""
     content: tuple[bytes, ...] | None = None
     sums: tuple[int, ...] = ()
@@ -106,7 +106,7 @@ class Slots:
         self._pages: dict[int, list[bytes]] = {}
         self._dirty: set[int] = set()
         self._reached: dict[StorageEntry, UntypedStorage] = {}  # in this capture
-        self._versions: dict[StorageEntry, int] = {}  # likewise
+        self._versions: dict[StorageEntry, frozenset[int]] = {}  # likewise
         self._inline: list[StorageEntry] = []
         self._guarded: list[StorageEntry] = []
         self._readings: list[Reading] = []
@@ -134,8 +134,14 @@ class Slots:
         """Return whether this capture has reached any of the storages with these ids."""
         return not self._reached.keys().isdisjoint(map(self._entries.get, storages))
 
-    def reach(self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None) -> StorageEntry:
-        """Include a storage in this capture, under `slot` or the next free number."""
+    def reach(
+        self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None, aliases: Iterable[Tensor] = ()
+    ) -> StorageEntry:
+        """Include a storage in this capture, under `slot` or the next free number.
+
+        Args:
+            aliases: The other tensors that view it. A result of `.data` has a version counter of its own.
+        """
         entry = self.find(storage)
         if entry is None or slot not in (None, entry.slot):
             flags = StorageFlag.INITIAL if self._first_capture else 0
@@ -145,7 +151,7 @@ class Slots:
             )
             self.next_slot += slot is None
         self._reached[entry] = storage
-        self._versions[entry] = version(tensor)
+        self._versions[entry] = frozenset(map(version, (tensor, *aliases)))
         return entry
 
     def add(self, storage: UntypedStorage, slot: int, flags: int) -> StorageEntry:

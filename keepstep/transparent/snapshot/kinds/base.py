@@ -102,7 +102,7 @@ class CaptureContext:
         has_grown: Returns whether the container at an address was of some size in the last capture.
         class_dicts: The name of each of the user's classes, by the address of its attribute dict.
         held: Objects that must live until the walk ends.
-        viewers: A tensor that views it, by the address of each storage.
+        viewers: The tensors that view it, by the address of each storage.
         array_tensors: A tensor over its memory, by the address of each large array.
         setup_mappings: The read-only maps, views and arrays that the first capture has seen, by address.
     """
@@ -117,13 +117,14 @@ class CaptureContext:
     unread: Callable[[dict[str, Any]], dict[str, Any]] = dict
     class_dicts: dict[int, str] = field(default_factory=dict)
     held: list[object] = field(default_factory=list)
-    viewers: dict[int, Any] = field(default_factory=dict)
+    viewers: dict[int, list[Any]] = field(default_factory=dict)
     array_tensors: dict[int, Any] = field(default_factory=dict)
     setup_mappings: weakref.WeakValueDictionary[int, Any] = field(default_factory=weakref.WeakValueDictionary)
 
     def add_viewers(self, storages: Iterable[Any], tensors: Iterable[Any]) -> None:
         """Note that each tensor views the storage at its position."""
-        self.viewers.update(zip(map(id, storages), tensors, strict=True))
+        for key, tensor in zip(map(id, storages), tensors, strict=True):
+            self.viewers.setdefault(key, []).append(tensor)
 
     def is_users(self, namespace: dict[str, Any]) -> bool:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))

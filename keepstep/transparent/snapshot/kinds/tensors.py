@@ -339,12 +339,13 @@ class Storages(ObjectKind):
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
         if not capture.with_storages:
             return None
-        viewers = [
-            _bytes_of(storage) if viewer is None else viewer
-            for storage, viewer in zip(objects, map(capture.viewers.get, map(id, objects)), strict=True)
-        ]
+        describe = capture.storages.describe
+        viewers = map(capture.viewers.get, map(id, objects))
         with _torch()._C.DisableTorchFunction():
-            return list(map(capture.storages.describe, objects, viewers))
+            return [
+                describe(storage, *(tensors or [_bytes_of(storage)]))
+                for storage, tensors in zip(objects, viewers, strict=True)
+            ]
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         stamps = self.stamps([obj], capture)

@@ -25,7 +25,7 @@ class Slots:
     def owns_gradient(self, tensor):
         return False
 
-    def describe(self, storage, tensor):
+    def describe(self, storage, tensor, *aliases):
         if storage.data_ptr() not in self._rows:
             data = memory.view_of(storage)
             content = (data.numpy().tobytes(),) if self._inline else None

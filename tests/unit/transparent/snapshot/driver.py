@@ -30,7 +30,7 @@ class InlineStorages:
     def owns_gradient(self, tensor):
         return False
 
-    def describe(self, storage, tensor):
+    def describe(self, storage, tensor, *aliases):
         return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if storage.nbytes() else b""
 
     def assumed_arrays(self):
