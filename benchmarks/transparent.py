@@ -17,6 +17,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
+from benchmarks.support.commit_cpu import commit_cpu
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.sharded_recovery import sharded_recovery
 from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, TORCHRUN, SteppedJob, stepped_job
@@ -25,7 +26,22 @@ SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
 DRILL_PAUSE_S = 3.0  # a drill yields to the ranks, which use both cores
 SPARE_TIMEOUT_S = 300.0
-TURN_STEPS = 5  # of the job with short steps
+
+
+@dataclass(frozen=True, slots=True)
+class StepLength:
+    """A row of the table by step time. The GPT gets `batches` times its usual batch, and `turn_steps` per turn."""
+
+    name: str
+    batches: int
+    turn_steps: int
+
+
+STEP_LENGTHS = (
+    StepLength("short", batches=1, turn_steps=5),
+    StepLength("medium", batches=4, turn_steps=2),
+    StepLength("long", batches=16, turn_steps=1),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +108,10 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
         plain.advance_to(verified_step)
         print(f"timing steps from step {verified_step}", flush=True)
         plain_s: list[float] = []
-        protected_s, snapshots_ms = [], []
+        protected_s: list[float] = []
         while len(plain_s) < size.timed or plain.step % SAVE_STEPS != SAVE_STEPS // 2:
             saves = plain.step % SAVE_STEPS == 0  # the checkpoint is written after a step's report
             times_s = plain.advance(), protected.advance()
-            snapshots_ms.append(snapshot_ms(protected))
             if not saves:
                 plain_s.append(times_s[0])
                 protected_s.append(times_s[1])
@@ -104,7 +119,6 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
         figures = {
             "step_s": step_s,
             "step_ratio": sum(protected_s) / sum(plain_s),
-            "snapshot_ms": statistics.mean(snapshots_ms),
             "rank_memory_mb": plain.rank_memory_mb(),
             "extra_memory_mb": protected.rank_memory_mb() - plain.rank_memory_mb(),
         }
@@ -119,7 +133,10 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
 
 
 def variant_snapshot_ms(folder: Path, size: Size, arguments: list[str]) -> float:
-    """Return the snapshot time of the job with other `arguments`."""
+    """Return the snapshot time of the job with `arguments`.
+
+    The job runs alone. The census gets a share of the time between commit points, and so of another job's turns.
+    """
     print(f"timing snapshots with {' '.join(arguments)}", flush=True)
     with stepped_job(folder, size.launcher, arguments) as job:
         settle(job, size)
@@ -130,19 +147,23 @@ def variant_snapshot_ms(folder: Path, size: Size, arguments: list[str]) -> float
     return statistics.mean(times_ms)
 
 
-def short_steps(folder: Path, size: Size) -> dict[str, float]:
+def gpt_steps(folder: Path, size: Size, length: StepLength) -> dict[str, float]:
     """Time the steps of a small GPT under both launchers."""
-    print("timing short steps", flush=True)
-    script, arguments = SCRIPT.with_name("short_step_job.py"), [str(TURN_STEPS)]
+    print(f"timing {length.name} steps", flush=True)
+    script = SCRIPT.with_name("short_step_job.py")
+    arguments = [str(length.turn_steps), str(length.batches)]
     with (
-        stepped_job(folder / "short-torchrun", TORCHRUN, arguments, script) as plain,
-        stepped_job(folder / "short-keepstep", size.launcher, arguments, script) as protected,
+        stepped_job(folder / f"{length.name}-torchrun", TORCHRUN, arguments, script) as plain,
+        stepped_job(folder / f"{length.name}-keepstep", size.launcher, arguments, script) as protected,
     ):
-        settle(protected, replace(size, settled=size.settled // TURN_STEPS))
+        settle(protected, replace(size, settled=size.settled // length.turn_steps))
         plain.advance_to(protected.step)
         turns_s = [(plain.advance(), protected.advance()) for _ in range(size.short_turns)]
     plain_s, protected_s = map(statistics.mean, zip(*turns_s, strict=True))
-    return {"short_step_s": plain_s / TURN_STEPS, "short_step_ratio": protected_s / plain_s}
+    return {
+        f"{length.name}_step_s": plain_s / length.turn_steps,
+        f"{length.name}_step_ratio": protected_s / plain_s,
+    }
 
 
 def early_and_late(folder: Path, size: Size) -> dict[str, float]:
@@ -163,19 +184,27 @@ def main(options: Options) -> None:
     # Otherwise torchrun's restarted ranks may read their predecessors' gloo addresses from its store.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     size = QUICK if options.quick else FULL
+    lengths = STEP_LENGTHS[:1] if options.quick else STEP_LENGTHS
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         figures = compare(folder, size)
-        for variant, arguments in (
-            ("10x", size.arguments(scale=10)),
-            ("deep", [*size.arguments(), "--deep"]),
-            ("history", [*size.arguments(), "--history", "10000"]),
+        for figure, arguments in (
+            ("snapshot_ms", size.arguments()),
+            ("snapshot_10x_ms", size.arguments(scale=10)),
+            ("snapshot_deep_ms", [*size.arguments(), "--deep"]),
+            ("snapshot_history_ms", [*size.arguments(), "--history", "10000"]),
         ):
-            figures[f"snapshot_{variant}_ms"] = variant_snapshot_ms(folder / variant, size, arguments)
-        figures |= short_steps(folder, size) | sharded_recovery(folder, quick=options.quick)
+            figures[figure] = variant_snapshot_ms(folder / figure, size, arguments)
+        for length in lengths:
+            figures |= gpt_steps(folder, size, length)
+        if not options.quick:
+            figures |= commit_cpu(folder)
+        figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)
     print(table(("figure", "value"), list(figures.items())))
+    rows = [(figures[f"{length.name}_step_s"], figures[f"{length.name}_step_ratio"]) for length in lengths]
+    print(table(("step time under torchrun, s", "relative to that"), rows))
     write_results(options, figures, packages=("transformers",))
 
 
