@@ -186,6 +186,7 @@ REQUIRED_FIGURES = {
     "transparent": (
         *("step_ratio", "short_step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
         *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
+        "drill_cpu_ratio",
         *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "medium_step_ratio", "long_step_ratio"),
     ),
     "sharded": (
