@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 from keepstep.transparent.mirroring.rebuilder import STASHED_TENSORS
+from keepstep.worker.mirror import trial
 from keepstep.worker.mirror.fingerprints import digest_of
 from keepstep.worker.mirror.host_copies import AfterCopies
 from keepstep.worker.mirror.rebuild import reachable
@@ -87,6 +88,32 @@ def rebuild_after_changes() -> None:
 
 def test_rebuilds_are_exact_with_late_checks(lane: Lane) -> None:
     lane.spawn(rebuild_after_changes)
+
+
+def try_large_parameters() -> None:
+    sizes, apply_update = [], trial.apply_update
+
+    def replay(error, shard, owner, contents, *rest) -> None:
+        sizes.extend(tensor.numel() for tensor in contents.tensors.values())
+        apply_update(shard, owner, contents, *rest)
+        for tensor in contents.tensors.values():
+            if tensor.numel() == 1024:
+                tensor += error
+
+    for resumes_script, error in ((False, 0), (True, 0), (True, 1)):
+        with (
+            mock.patch.multiple(trial, _BUDGET_BYTES=16 << 10, apply_update=functools.partial(replay, error)),
+            mirror_nodes("a") as nodes,
+            Rank(nodes, model=lambda: Net().cuda(), resumes_script=resumes_script) as rank,
+        ):
+            rank.check_rebuilds = False
+            rank.start().train(4)
+            assert rank.mirror.has_full_snapshots == bool(error), (resumes_script, rank.reports[-1])
+    assert max(sizes) == 1024 < rank.model.embedding.weight.numel()
+
+
+def test_trial_copies_only_a_part_of_a_large_parameter(lane: Lane) -> None:
+    lane.spawn(try_large_parameters)
 
 
 def count_waits_after_updates() -> None:

@@ -159,6 +159,8 @@ class ReplayObserver:
         if current is None:
             current = Fingerprinter(prediction.shard.contents(), self._codec, names, [owner]).take()
         prediction.results[owner] = UpdateResult(current, [*names, own_name(owner)])
+        if owner in prediction.trials:
+            prediction.trials[owner].update_ended(self._codec)
 
     def was_applied(self) -> bool:
         """Return whether the predicted update has run, unlike when the state was copied from elsewhere."""
