@@ -153,7 +153,6 @@ def _run_child(child: forking.ForkedChild, imports: _SharedImports) -> None:
     print("keepstep: this process was forked with torch imported", file=sys.stderr, flush=True)
     launch.change_variables(imports.startup_variables)
     launch.variables_of_imports.update(imports.import_variables)
-    sys.modules["torch"].default_generator.seed()  # each new interpreter draws a seed of its own
     run = bootstrap.run if child.is_worker else script_runner.run
     run(child.order.command)
 

@@ -150,6 +150,15 @@ def _set_up(order: ForkOrder, descriptors: Mapping[int, int]) -> None:
     set_proc_cmdline(order.command, order.environment)
     # As in a worker that was not forked. The sandbox looks there for the directories that the script may write to.
     sys.argv = ["-c", *order.command]
+    _reseed_torch()
+
+
+def _reseed_torch() -> None:
+    """Draw a seed as a new interpreter does, or the ranks of an unseeded script would all sample the same batches."""
+    generator = sys.modules["torch"].default_generator
+    # PyTorch draws 64 bits. A small seed was chosen by a preloaded module, as it would be in every rank.
+    if generator.initial_seed() >= 1 << 32:
+        generator.seed()
 
 
 def start_normally(order: ForkOrder, reason: str) -> NoReturn:

@@ -165,6 +165,14 @@ async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp
 
 
 @async_test
+async def test_forked_workers_have_seeds_of_their_own(tmp_path: Path) -> None:
+    text = "import pathlib, torch; pathlib.Path('log.txt').write_text(str(torch.rand(4)))"
+    async with serving() as server:
+        first, second = [await Started(tmp_path, server=server, text=text).left() for _ in range(2)]
+    assert first["log"] != second["log"]
+
+
+@async_test
 async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     async with serving() as server:
         started = Started(tmp_path, "wait", server=server)
