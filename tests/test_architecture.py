@@ -149,3 +149,66 @@ def test_all_patches_use_the_one_mechanism():
         if (patches := patches_in(path.read_text(encoding="utf-8")))
     }
     assert not found, "use keepstep.patching"
+
+
+NAMES_A_REASON = re.compile(r"(^|_)(why|reason)(_|$)")
+DESCRIBES_A_REASON = re.compile(r"(Return (why|an? reason|the reason)|Why) ")
+VAGUE_NAMES = {"doubt", "obstacle", "omission", "refusal"}
+
+
+def may_be_empty_string(node):
+    match node:
+        case ast.Constant(""):
+            return True
+        case ast.IfExp(body=first, orelse=second):
+            return may_be_empty_string(first) or may_be_empty_string(second)
+        case ast.BoolOp(values=[*_, last]) | ast.Call(
+            ast.Name("next") | ast.Attribute(attr="get"), [_, last]
+        ):
+            return may_be_empty_string(last)
+    return False
+
+
+def bad_reason_functions(source):
+    """Yield the functions that return a reason, but are not named for that or use "" for no reason.
+
+    A function that mainly acts, and also reports why it has failed, keeps its verb as its name.
+    """
+    for function in ast.walk(ast.parse(source)):
+        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) or function.returns is None:
+            continue
+        if ast.unparse(function.returns) not in ("str", "str | None"):
+            continue
+        docstring = ast.get_docstring(function) or ""
+        is_named = NAMES_A_REASON.search(function.name)
+        returns_reason = is_named or re.search(r'\b[Rr]eturns? ("" or )?why\b', docstring)
+        results = [node.value for node in ast.walk(function) if isinstance(node, ast.Return)]
+        uses_empty_string = any(map(may_be_empty_string, results)) or re.search(r'or ""|"" or', docstring)
+        needs_name = DESCRIBES_A_REASON.match(docstring) or function.name.lstrip("_") in VAGUE_NAMES
+        if (returns_reason and uses_empty_string) or (needs_name and not is_named):
+            yield function.name
+
+
+@pytest.mark.parametrize(
+    ("source", "is_bad"),
+    [
+        ("def why_full(disk) -> str | None: return 'no space' if disk.full else None", False),
+        ("def why_full(disk) -> str: return 'no space' if disk.full else ''", True),
+        ("def skip_reason(reasons) -> str: return next(reasons, '')", True),
+        ("def can_write(disk) -> str | None: 'Return why it is read-only.'", True),
+        ("def write(disk) -> str: 'Write, and return why that failed.'; return disk.error or ''", True),
+        ("def suffix(count) -> str: return '' if count == 1 else 's'", False),
+    ],
+)
+def test_a_bad_reason_function_is_found(source, is_bad):
+    assert bool(list(bad_reason_functions(source))) == is_bad
+
+
+@pytest.mark.slow
+def test_functions_that_return_a_reason_follow_one_convention():
+    found = {
+        f"{path.relative_to(ROOT / 'keepstep')}:{name}"
+        for path in (ROOT / "keepstep").rglob("*.py")
+        for name in bad_reason_functions(path.read_text(encoding="utf-8"))
+    }
+    assert not found, "name it why_... or ..._reason, and return None for no reason"

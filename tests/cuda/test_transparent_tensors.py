@@ -42,7 +42,7 @@ def rebuild_from_mirrors() -> None:
     with mirrored_job(scripts.KeepsAverage, WIDTH, "cuda") as job:
         job.train(4)
         successor, inexact = job.replace_from_stash()
-        assert inexact == ""
+        assert inexact is None
         job.assert_continues(successor)
 
 

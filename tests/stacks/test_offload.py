@@ -48,5 +48,5 @@ def test_fused_adam_is_unverified_only_on_cpus():
     optimizers = [torch.optim.Adam([torch.zeros(1, device=device)]) for device in ("cpu", "meta")]
     for optimizer in optimizers:
         optimizer.multi_tensor_adam = len  # DeepSpeed's own would have to be compiled
-    assert "multi_tensor_adam has native state" in findings.native_state(optimizers[:1])
-    assert findings.native_state(optimizers[1:]) is None
+    assert "multi_tensor_adam has native state" in findings.why_state_may_be_native(optimizers[:1])
+    assert findings.why_state_may_be_native(optimizers[1:]) is None

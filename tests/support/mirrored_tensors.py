@@ -66,11 +66,11 @@ class MirroredJob(Job):
             replacement.tensors.restore.rebuild(source)
             optimizer.step()
             replacement.tensors.after_update(optimizer)
-            assert source.verify(replacement.tensors.mirroring.mirrored_optimizers()) == ""
+            assert source.why_inexact(replacement.tensors.mirroring.mirrored_optimizers()) is None
         replacement.session.machine.step_count = self.lost.step
         return replacement
 
-    def replace_from_stash(self) -> tuple[Rank, str]:
+    def replace_from_stash(self) -> tuple[Rank, str | None]:
         """Let `lost` run on and stash its tensors. Returns its successor, and why that may be inexact."""
         digest, session = self.mirror.digest, self.lost.session
         self.mirror.close()
@@ -85,7 +85,7 @@ class MirroredJob(Job):
             stash = Stash(reader)
             assert successor.tensors.restore.receive_stored(stash) == []
         successor.session.machine.step_count = self.lost.step
-        return successor, stash.verify(successor.tensors.mirroring.mirrored_optimizers())
+        return successor, stash.why_inexact(successor.tensors.mirroring.mirrored_optimizers())
 
 
 @contextlib.contextmanager

@@ -256,15 +256,15 @@ class Job:
         assert self.receive(replacement).bit_exact
         return replacement
 
-    def verify(self, replacement: Rank) -> str:
+    def verify(self, replacement: Rank) -> str | None:
         """Run the replacement's segment, and return the verdict at the next commit point."""
         replacement.segment()
-        assert self.survivor.tensors.restore.verify_recovery() == ""
+        assert self.survivor.tensors.restore.verify_recovery() is None
         return replacement.tensors.restore.verify_recovery()
 
     def assert_continues(self, replacement: Rank) -> None:
         """Check that the replacement, after `replace`, does what the lost rank would have done."""
-        assert self.verify(replacement) == ""
+        assert self.verify(replacement) is None
         for _ in range(2):
             for rank in (self.lost, replacement):
                 rank.capture()

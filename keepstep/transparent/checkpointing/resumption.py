@@ -142,7 +142,8 @@ class Resumption:
         tensors = self._script.tensors
         assert self._mirror is not None
         tensors.after_update(optimizer)
-        self._inexact_reasons.append(self._mirror.verify(tensors.mirroring.mirrored_optimizers()))
+        if reason := self._mirror.why_inexact(tensors.mirroring.mirrored_optimizers()):
+            self._inexact_reasons.append(reason)
         self._old_settings.close()
         self._resume(optimizer)
 

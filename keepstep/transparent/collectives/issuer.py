@@ -367,14 +367,14 @@ class Issuer:
         pairs = zip(calls, names, strict=True)
         entries = [self._entry(group, call, name, mode is Mode.BUCKET, batch) for call, name in pairs]
         works = [entry.work for entry in entries]
-        mismatch = ""
+        mismatch = None
         with log.lock:
             for entry in entries:
                 log.append(entry)
                 if task_site is not None:
                     log.task_entries[entry] = task_site
                 if self.agreement is not None and not mismatch:
-                    mismatch = self.agreement.mismatch(entry)
+                    mismatch = self.agreement.mismatch_reason(entry)
             dispatcher = self.dispatcher
             launches = not mismatch and dispatcher is not None and dispatcher.enqueue(entries)
         if mismatch:

@@ -433,7 +433,7 @@ class Collectives:
         assert link is not None
         with log.lock:
             self._issuer.agreement = self._agreement
-            mismatch = next(filter(None, map(self._agreement.mismatch, log.entries())), "")
+            mismatch = next(filter(None, map(self._agreement.mismatch_reason, log.entries())), None)
             if not mismatch:
                 specs = [spec for spec in table.specs.values() if spec is not table.world]
                 eager = table.eager_groups(self._batched)
@@ -494,7 +494,7 @@ class Collectives:
         if not self._await_own_collectives():
             return False
         with log.lock:
-            shortfall = "" if issuer.agreement is None else issuer.agreement.shortfall(log)
+            shortfall = None if issuer.agreement is None else issuer.agreement.shortfall_reason(log)
         if shortfall:
             self.on_diverged(shortfall)
         if log.retains and has_current_context():

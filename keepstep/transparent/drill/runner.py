@@ -180,7 +180,7 @@ class DrillRunner:
                 self._script.tensors.after_update(optimizer)
                 source, self._rebuilding = self._rebuilding, None
                 if source is not None and (
-                    inexact := source.verify(self._script.tensors.mirroring.mirrored_optimizers())
+                    inexact := source.why_inexact(self._script.tensors.mirroring.mirrored_optimizers())
                 ):
                     self._finish("failed", inexact)
                 self._finish_if_restore_only()

@@ -53,13 +53,13 @@ class TransparentMirror:
         """Whether the controller wants this rank to have a mirror."""
         return bool(self._assignment.node)
 
-    def why_uncovered(self) -> str:
-        """Return why the mirror does not reach the last commit point, or "" if the rank has never had one."""
+    def why_uncovered(self) -> str | None:
+        """Return why the mirror does not reach the last commit point, or None if the rank has never had one."""
         if self._failure:
             return self._failure
         if self._session.directory.mirrors_pending:
             return "the controller has not assigned one yet"
-        return f"its mirror on {self._assignment.node} is not complete yet" if self.assigned else ""
+        return f"its mirror on {self._assignment.node} is not complete yet" if self.assigned else None
 
     def _note_failure(self) -> None:
         if (coverage := self._mirror.coverage).failure:
@@ -89,11 +89,14 @@ class TransparentMirror:
     def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
         """Send the update that leads to `lineage` and wait for the mirror, if its snapshot was `stored`."""
         self._follow()
-        obstacle, self.covered = self._tensors.mirroring.mirror_obstacle(), False
-        if obstacle is None or not stored or not self.assigned:
+        self.covered = False
+        if not stored or not self.assigned or not self._tensors.mirroring.was_captured_for_mirror():
             return
-        if obstacle := obstacle or (ARGUMENTS if point.has_arguments and point.has_closure else ""):
-            self._give_up(obstacle)
+        if reason := self._tensors.mirroring.why_not_mirrorable():
+            self._give_up(reason)
+            return
+        if point.has_arguments and point.has_closure:
+            self._give_up(ARGUMENTS)
             return
         optimizer = zero.local_optimizer(point.optimizer)
         contents = self._tensors.mirroring.mirrored_contents()

@@ -106,7 +106,7 @@ class TransparentRebuilder:
         with self._reading(lineage) as reader:
             source = Stash(reader)
             inexact = self._tensors.restore.receive_stored(source)
-        inexact += filter(None, [source.verify(self._tensors.mirroring.mirrored_optimizers())])
+        inexact += filter(None, [source.why_inexact(self._tensors.mirroring.mirrored_optimizers())])
         if not source.has_checksum:
             report_assumed(self._session, [STASHED_TENSORS])
         for reason in inexact:
@@ -140,7 +140,7 @@ class TransparentRebuilder:
         self._mirror.adopt(source.rebuilt)
         try:
             self._tensors.after_update(optimizer)
-            if inexact := source.verify(self._tensors.mirroring.mirrored_optimizers()):
+            if inexact := source.why_inexact(self._tensors.mirroring.mirrored_optimizers()):
                 self._session.inexact.mark(inexact, once=True)
             self._done.set_result(source.result())
         except Exception as error:

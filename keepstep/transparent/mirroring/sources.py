@@ -60,8 +60,8 @@ class MirrorSource:
             read_attachment(self._reader, fingerprint, into)
         self._content_bytes += into.numel()
 
-    def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
-        """Once the script has made the update, return why the result may differ from the rank's, or ""."""
+    def why_inexact(self, optimizers: Mapping[str, Optimizer]) -> str | None:
+        """Once the script has made the update, return why the result may differ from the rank's, or None."""
         assert self.rebuilt is not None
         return self.rebuilt.inexact or self.rebuilt.verify(shard_of(optimizers))
 

@@ -141,11 +141,11 @@ class Stash:
             self.read_bytes += spec.bytes
         return self.read_bytes
 
-    def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
-        """Return why the restored tensors differ from those right after the update, or ""."""
+    def why_inexact(self, optimizers: Mapping[str, Optimizer]) -> str | None:
+        """Return why the restored tensors differ from those right after the update, or None."""
         if self._digest and digest_of(shard_of(optimizers).contents(), CODEC) != self._digest:
             return "the script wrote to its tensors, in a way that Keepstep missed, before they were stashed"
-        return ""
+        return None
 
     def notify(self, key: str, number: int) -> None:
         """The worker that stashed the state has exited, so there is nobody to tell."""

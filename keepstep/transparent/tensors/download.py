@@ -212,10 +212,10 @@ class ReplicaConnection(Connection):
         return {index for index, fingerprint in own if fingerprint == expected.get(specs[index].name)}
 
 
-def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor]) -> str:
+def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor]) -> str | None:
     """Compare what was copied from live memory with the source, when both have run the next segment.
 
-    Differences are repaired, which keeps the replicas equal. Returns "" or why the recovery was inexact.
+    Differences are repaired, which keeps the replicas equal. Returns None or why the recovery was inexact.
     """
 
     def is_gone() -> bool:
@@ -231,12 +231,12 @@ def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor
         limit_s = max(VERIFY_TIMEOUT_S, timeout_s(session, "offer"))
         manifest, values = connection.manifest(verification_key(step), limit_s)
     except TransferError as error:
-        return f"its tensors could not be compared with those of worker {source} ({error})" if own else ""
+        return f"its tensors could not be compared with those of worker {source} ({error})" if own else None
     theirs = zip(manifest.tensors, values["fingerprints"], strict=True)
     differing = [spec.name for spec, value in theirs if fingerprints.get(spec.name, value) != value]
     if not differing:
         missed = values["missed"]
-        return f"the script changed {list_names(missed)} without the snapshots noticing" if missed else ""
+        return f"the script changed {list_names(missed)} without the snapshots noticing" if missed else None
     reason = f"the script wrote {list_names(differing)} in a way that Keepstep missed"
     try:
         connection.download(verification_key(step), manifest, {name: own[name] for name in differing})

@@ -80,7 +80,7 @@ def uncarried(what: str) -> NoReplica:
 native_state_carriers: list[Callable[[Optimizer, ModuleType], bool]] = []
 
 
-def native_state(optimizers: Iterable[Optimizer]) -> str | None:
+def why_state_may_be_native(optimizers: Iterable[Optimizer]) -> str | None:
     """Return why an optimizer may have state that no snapshot holds.
 
     Such state may change the rounding too rarely for a drill to notice.

@@ -308,10 +308,10 @@ class TensorRestore:
             del self._wanted[slot]
 
 
-def advance_generators(used: Mapping[str, Any]) -> str:
-    """Draw from the global generators what the update drew. Returns "" or why that is impossible."""
+def advance_generators(used: Mapping[str, Any]) -> str | None:
+    """Draw from the global generators what the update drew. Returns None or why that is impossible."""
     if not used:
-        return ""
+        return None
     own = rng.capture()
     same = {name for name, (before, _) in used.items() if name in own and is_same_state(own[name], before)}
     rng.restore(own | {name: used[name][1] for name in same})
@@ -319,7 +319,7 @@ def advance_generators(used: Mapping[str, Any]) -> str:
     return (
         f"the update draws from {list_names(differing)}, whose state differs between ranks"
         if differing
-        else ""
+        else None
     )
 
 

@@ -93,7 +93,7 @@ class StateCapture:
 
     def why_unverified(self) -> str | None:
         """Return why a replacement's optimizer might compute other results."""
-        return findings.native_state(self._commit_points.members())
+        return findings.why_state_may_be_native(self._commit_points.members())
 
     def slot_of(self, storage: torch.UntypedStorage) -> int | None:
         """Return the number under which snapshots hold a storage outside the optimizers."""

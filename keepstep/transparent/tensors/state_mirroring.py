@@ -43,10 +43,16 @@ class StateMirroring:
         """Say whether the coming snapshots must hold what a mirror lacks."""
         self._capturer.mirrored = mirrored
 
-    def mirror_obstacle(self) -> str | None:
-        """After a capture, return "" or why a mirror cannot complete it. None if it was not taken for one."""
-        division = None if self._capturer.current is None else self._capturer.current.division
-        return None if division is None else division.obstacle
+    def was_captured_for_mirror(self) -> bool:
+        """Return whether the last capture has divided the tensors between the snapshot and a mirror."""
+        capture = self._capturer.current
+        return capture is not None and capture.division is not None
+
+    def why_not_mirrorable(self) -> str | None:
+        """Return why a mirror cannot complete the last capture, which must have been taken for one."""
+        capture = self._capturer.current
+        assert capture is not None and capture.division is not None
+        return capture.division.obstacle or None
 
     def mirrored_optimizers(self) -> dict[str, Optimizer]:
         """Return the optimizers whose parameters and state a mirror must hold, by name."""

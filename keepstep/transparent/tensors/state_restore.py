@@ -202,11 +202,11 @@ class StateRestore:
         with self._served.lock:
             return self._served.slots.missed_writes()
 
-    def verify_recovery(self) -> str:
-        """Return "" or why the last recovery was inexact. Every rank calls this at the next commit point."""
+    def verify_recovery(self) -> str | None:
+        """Check the last recovery, and return why it was inexact. Every rank calls this at the next commit point."""
         served_state, unverified, self._unverified = self._served, self._unverified, None
         self._serving.source.reach_commit_point()
-        reasons = []
+        reasons: list[str | None] = []
         layout, segment = self._served.retention.layout, self._session.segment
         if unverified is not None and layout is None and unverified[2]:
             reasons.append("the script freed its tensors before they were compared with the replica's")
@@ -224,7 +224,7 @@ class StateRestore:
             reasons.append(
                 f"the script used the gradients of {list_names(misused)}, which its replica had discarded"
             )
-        return "; ".join(filter(None, reasons))
+        return "; ".join(filter(None, reasons)) or None
 
     def cancel_verification(self) -> None:
         """Call before an update, after which the received tensors cannot be compared with their source's."""

@@ -41,14 +41,14 @@ class Rebuilt:
         inexact: Why the state may differ from the lost one, or "".
         updates: The number of replayed updates.
         verify: After `before_update`, call this once the script's optimizer has stepped. It returns how the
-            result differs from the lost rank's, or "" if it does not or that rank never finished the update.
+            result differs from the lost rank's, or None if it does not or that rank never finished the update.
     """
 
     extra: bytes | None
     inexact: str
     updates: int
     read_bytes: int
-    verify: Callable[[Shard], str]
+    verify: Callable[[Shard], str | None]
     node: str
     findings: Findings
     rebuild_plan: RebuildPlan
@@ -172,7 +172,7 @@ class _Replay:
             (rebuild_plan.lineage.step, rebuild_plan.state) if last is None else (last.step, last.state)
         )
         described, expected, extra = self._enter(step, key)
-        if different := _mismatch(contents, expected, self._codec):
+        if different := _first_difference(contents, expected, self._codec):
             raise RebuildError(f"the replay does not reproduce the checksum of {different} at step {step}")
         digest, inexact, result = fingerprints.digest(expected), "", None
         if last is not None and before_update:
@@ -185,9 +185,9 @@ class _Replay:
         structure.install(self._shard, contents, described)
         codec = self._codec
 
-        def verify(shard: Shard) -> str:
-            name = "" if result is None else _mismatch(shard.contents(), result, codec)
-            return name and f"the repeated update gave another result for {name}"
+        def verify(shard: Shard) -> str | None:
+            name = None if result is None else _first_difference(shard.contents(), result, codec)
+            return f"the repeated update gave another result for {name}" if name else None
 
         return Rebuilt(
             extra=extra if last is None else None,
@@ -262,7 +262,7 @@ def _write(tensor: Tensor, start: int, values: Tensor) -> None:
         tensor.copy_(elements.view(tensor.shape))
 
 
-def _mismatch(contents: ShardContents, expected: Fingerprints, codec: Codec) -> str:
-    """Return a name whose fingerprint is not the expected one, or ""."""
+def _first_difference(contents: ShardContents, expected: Fingerprints, codec: Codec) -> str | None:
+    """Return a name whose fingerprint is not the expected one, or None."""
     found = fingerprints_of(contents, codec)
-    return next(iter(fingerprints.differences(found, expected)), "")
+    return next(iter(fingerprints.differences(found, expected)), None)

@@ -55,11 +55,11 @@ class Agreement:
         expected = self.expected.get(name)
         return max(self.plan.channel(name).held, 0 if expected is None else expected.count)
 
-    def mismatch(self, entry: LoggedCollective) -> str:
-        """Return how a replacement's entry differs from that of the other members, or an empty string."""
+    def mismatch_reason(self, entry: LoggedCollective) -> str | None:
+        """Return how a replacement's entry differs from that of the other members, or None."""
         expected = self.expected.get(entry.channel.name)
         if expected is None or not 0 <= entry.index - expected.first < len(expected.signatures):
-            return ""
+            return None
         theirs = expected.signatures[entry.index - expected.first]
         own = entry.call.signature()
         if entry.call.name in MESSAGES:
@@ -67,24 +67,24 @@ class Agreement:
             # Only gloo accepts a buffer that is larger than the message.
             fits = sent == room or (sent < room and entry.call.device.type == "cpu")
             if fits or was_received(self.plan, entry):
-                return ""
+                return None
         elif list(own) == list(theirs):
-            return ""
+            return None
         return (
             f"the replacement took another path: its collective {entry.index} on "
             f"{entry.channel.name[:100]} is {own[0]}, but the other ranks ran "
             f"{'one with other settings' if own[0] == theirs[0] else theirs[0]}"
         )
 
-    def shortfall(self, log: CollectiveLog) -> str:
-        """At a commit point, return which collectives a replacement has left out, or an empty string."""
+    def shortfall_reason(self, log: CollectiveLog) -> str | None:
+        """At a commit point, return which collectives a replacement has left out, or None."""
         for name, expected in self.expected.items():
             if (issued := log.issued(name)) < expected.count:
                 return (
                     f"the replacement took another path: it ran {issued} collectives on {name[:100]}, "
                     f"but the other ranks ran {expected.count}"
                 )
-        return ""
+        return None
 
 
 def agree(

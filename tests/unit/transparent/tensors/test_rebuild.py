@@ -125,7 +125,7 @@ def test_stashed_tensors_are_those_right_after_the_update():
     with mirrored_job(scripts.Decays) as job:
         job.train(4)
         successor, inexact = job.replace_from_stash()
-        assert inexact == ""
+        assert inexact is None
         job.assert_continues(successor)
 
 
@@ -152,4 +152,4 @@ def test_state_that_is_part_of_a_larger_tensor_is_an_obstacle():
         state["exp_avg"] = torch.zeros(8)[:2]
         job.lost.segment()
         job.lost.capture()
-        assert "exp_avg is part of a larger tensor" in job.lost.tensors.mirroring.mirror_obstacle()
+        assert "exp_avg is part of a larger tensor" in job.lost.tensors.mirroring.why_not_mirrorable()

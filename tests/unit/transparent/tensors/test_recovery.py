@@ -42,7 +42,7 @@ def test_replacement_is_a_source_for_the_same_step():
     job = Job(scripts.KeepsAverage, LARGE)
     job.train(3)
     first = job.replace()
-    assert job.verify(first) == ""
+    assert job.verify(first) is None
     job.survivor = first
     job.offer()
     second = job.warm_up()
