@@ -19,10 +19,11 @@ from keepstep.checkpoint.manifest import DamagedError
 from keepstep.checkpoint.pieces import ShardPosition
 from keepstep.transparent.checkpointing.models import NamedTensor, Path
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.layout import StorageLayout, has_storage, local_of
+from keepstep.transparent.tensors.layout import StorageLayout, has_storage
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.served_state import GRADIENT, HELD
 from keepstep.worker.tensors.checksums import as_bytes
+from keepstep.worker.tensors.tensors import local_part
 from keepstep.worker.transfer import TensorSpec, TransferManifest
 
 
@@ -69,7 +70,7 @@ class _Named(NamedTensor):
 
     @functools.cached_property
     def local(self) -> Tensor:
-        return local_of(self.tensor).detach()
+        return local_part(self.tensor)
 
     @property
     def start(self) -> int:

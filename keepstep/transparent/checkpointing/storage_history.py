@@ -8,14 +8,15 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent.tensors import TensorState, pages
-from keepstep.transparent.tensors.layout import has_storage, local_of
+from keepstep.transparent.tensors.layout import has_storage
 from keepstep.transparent.tensors.pages import StorageRow
 from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.worker.tensors.tensors import local_tensor
 
 
 def storage_id(tensor: Tensor) -> int:
     """Identify the memory that a tensor shares with its views."""
-    local = local_of(tensor)
+    local = local_tensor(tensor)
     return id(local.untyped_storage() if has_storage(local) else tensor)
 
 
@@ -32,7 +33,7 @@ class StorageHistory:
 
     def has_committed_value(self, tensor: Tensor) -> bool:
         """Return whether a save gets the tensor as of the commit point, although the script has run on."""
-        local = local_of(tensor)
+        local = local_tensor(tensor)
         return (
             not has_storage(local)
             or not local.numel()
@@ -45,7 +46,7 @@ class StorageHistory:
 
         A snapshot stores a small CPU tensor by value and keeps no history of it.
         """
-        local = local_of(tensor)
+        local = local_tensor(tensor)
         if not has_storage(local):  # a subclass, such as a quantized weight, wraps plain tensors
             return any(
                 self.may_have_changed(inner) for inner in vars(local).values() if type(inner) is Tensor
@@ -55,7 +56,7 @@ class StorageHistory:
 
     def content(self, tensor: Tensor) -> Tensor | None:
         """Return the bytes of a plain tensor's storage, if they are part of the snapshot."""
-        row = self._row(local_of(tensor))
+        row = self._row(local_tensor(tensor))
         if row is None or row.content is None or not row.size_bytes:
             return None
         return torch.frombuffer(bytearray().join(row.content), dtype=torch.uint8)

@@ -11,9 +11,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, has_storage, local_of
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, has_storage
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors import fingerprint
+from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 
 
@@ -72,5 +73,5 @@ def named_tensors(optimizer: Optimizer) -> dict[str, Tensor]:
 
 def _is_readable(tensor: Tensor) -> bool:
     """Return whether a tensor has its bytes. FSDP frees the storages of gathered parameters."""
-    local = local_of(tensor)
+    local = local_tensor(tensor)
     return has_storage(local) and local.untyped_storage().nbytes() > 0

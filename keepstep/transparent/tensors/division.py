@@ -14,10 +14,11 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage, local_of
+from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage
 from keepstep.transparent.tensors.optimizers import family_of, updated_by
 from keepstep.transparent.tensors.traits import hides_parameters, parameters_of
 from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.tensors.value_format import Segment
 
 
@@ -115,7 +116,7 @@ def _overwritten_by_broadcast(layout: StorageLayout, stepping: Optimizer, mirror
         return set()
     found: dict[bool, set[Region]] = {True: set(), False: set()}
     for parameter in parameters_of(stepping):
-        if has_storage(local := local_of(parameter)):
+        if has_storage(local := local_tensor(parameter)):
             region = layout.by_storage[id(local.untyped_storage())]
             found[parameter.requires_grad and id(parameter) not in mirrored].add(region)
     return {one for one in found[True] - found[False] if one.used_bytes >= one.data.numel()}

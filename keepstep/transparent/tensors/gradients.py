@@ -26,10 +26,10 @@ from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
 from keepstep.transparent.tensors import memory, retention
-from keepstep.transparent.tensors.layout import distribute, has_storage, local_of, placement_of
+from keepstep.transparent.tensors.layout import distribute, has_storage, placement_of
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.worker.tensors.checksums import as_bytes
-from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
+from keepstep.worker.tensors.tensors import dtype_named, in_memory_order, local_part, local_tensor
 from keepstep.worker.tensors.value_format import Segment
 
 _METADATA = frozenset(
@@ -106,7 +106,7 @@ def _unwatch(value: Any) -> bool:
 
 def _dense(gradient: Tensor) -> Tensor | None:
     """Return the local elements in memory order, or None if they are not one block of memory."""
-    local = local_of(gradient)
+    local = local_tensor(gradient)
     if type(local) is Tensor and local.layout is torch.strided and local.is_contiguous():
         return local
     if not has_storage(local):
@@ -119,7 +119,7 @@ def _version(gradient: Tensor) -> int:
     if type(gradient) is Tensor:
         return gradient._version
     with torch._C.DisableTorchFunctionSubclass():
-        return gradient._version + (local_of(gradient)._version if isinstance(gradient, DTensor) else 0)
+        return gradient._version + (local_tensor(gradient)._version if isinstance(gradient, DTensor) else 0)
 
 
 def _plain_parts(gradients: list[Tensor]) -> list[Tensor] | None:
@@ -315,7 +315,13 @@ class Gradients:
                 wanted = unmirrored or small or name in self.carried
             if (slot := slot_of(dense, wanted)) is not None:
                 described.append(
-                    [name, slot, dense.device.type, Geometry.of(local_of(gradient)), placement_of(gradient)]
+                    [
+                        name,
+                        slot,
+                        dense.device.type,
+                        Geometry.of(local_tensor(gradient)),
+                        placement_of(gradient),
+                    ]
                 )
             elif unmirrored:
                 left_out[name] = str(gradient.dtype)
@@ -359,7 +365,7 @@ class Gradients:
         """Copy or watch the gradients, right after an update."""
         self._parameters, self._kept, self.watched = parameters, {}, {}
         found = _GradientColumns.of(parameters)
-        small = _are_small(local_of(gradient) for gradient in found.gradients if not gradient.is_sparse)
+        small = _are_small(local_tensor(gradient) for gradient in found.gradients if not gradient.is_sparse)
         before, self._sparse = self._sparse, {}
         records: list[_Gradient] = []
         to_watch: list[Tensor] = []
@@ -456,7 +462,7 @@ class Gradients:
             _unwatch(gradient)
             if name in in_snapshot:
                 storage, geometry, placement = in_snapshot[name]
-                local = None if gradient is None or gradient.is_sparse else local_of(gradient)
+                local = None if gradient is None or gradient.is_sparse else local_tensor(gradient)
                 if local is None or local.untyped_storage() is not storage or Geometry.of(local) != geometry:
                     gradient = distribute(geometry.view(storage), placement, [parameter])
             elif name not in dtypes:
@@ -467,7 +473,7 @@ class Gradients:
             elif gradient is None or gradient.is_sparse or str(gradient.dtype) != dtypes[name]:
                 gradient = torch.zeros_like(parameter, dtype=dtype_named(dtypes[name]), requires_grad=False)
             else:
-                local_of(gradient).detach().zero_()  # in place: DDP rounds differently outside its buckets
+                local_part(gradient).zero_()  # in place: DDP rounds differently outside its buckets
             parameter.grad = gradient
             if gradient is not None and (dense := _dense(gradient)) is not None:
                 found[name] = as_bytes(dense.detach())

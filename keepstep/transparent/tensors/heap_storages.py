@@ -14,7 +14,6 @@ from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.layout import (
     StorageRole,
     has_storage,
-    local_of,
 )
 from keepstep.transparent.tensors.served_state import (
     ServedState,
@@ -22,6 +21,7 @@ from keepstep.transparent.tensors.served_state import (
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.worker.tensors.buffers import host_memory
+from keepstep.worker.tensors.tensors import local_tensor
 
 if TYPE_CHECKING:
     pass
@@ -67,7 +67,7 @@ class HeapStorages:
         layout = self._capturer.layout
         if self._restore.current is None and layout is not None and id(tensor) in layout.parameter_ids:
             return True
-        local = local_of(tensor)
+        local = local_tensor(tensor)
         if not (has_storage(local) and tensor.requires_grad) or id(tensor) in self._aliases:
             return False
         if self._restore.current is None:

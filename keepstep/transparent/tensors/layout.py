@@ -22,7 +22,7 @@ from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, al
 from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in
 from keepstep.worker.tensors.guard import TensorGuard
-from keepstep.worker.tensors.tensors import versions
+from keepstep.worker.tensors.tensors import local_tensor, versions
 from keepstep.worker.tensors.value_format import Segment
 
 _COMPARISONS_BEFORE_GUARD = 3  # a layout that each step replaces is compared at most twice
@@ -52,15 +52,6 @@ class Region:
 
     def __post_init__(self) -> None:
         self.description = ("replica", self.name, self.data.numel(), self.data.device.type)
-
-
-def local_of(tensor: Tensor) -> Tensor:
-    """Return the tensor that holds this rank's bytes."""
-    if type(tensor) is not Tensor and isinstance(tensor, DTensor):
-        tensor = tensor._local_tensor
-        if hasattr(tensor, "elem"):  # the result of an asynchronous collective; a view waits for it
-            tensor = tensor.view_as(tensor)
-    return tensor
 
 
 def has_storage(tensor: Tensor) -> bool:
@@ -139,7 +130,7 @@ class StorageLayout:
                     self._add_tensor(path, role, ordinal, tensor)
 
     def _add_tensor(self, path: str, role: StorageRole, ordinal: int, tensor: Tensor) -> None:
-        local = local_of(tensor)
+        local = local_tensor(tensor)
         if not has_storage(local):
             self._descriptions[id(tensor)] = None
             self.unsupported.append((path, f"{type(local).__name__} ({local.layout})"))
@@ -305,7 +296,7 @@ class Binder:
         geometry = Geometry(*fields)
         own = None
         if existing is not None and placement_of(existing) == placement:
-            local = local_of(existing)
+            local = local_tensor(existing)
             if has_storage(local) and Geometry.of(local) == geometry:
                 own = local.untyped_storage()
         storage = self.storage(region, own)

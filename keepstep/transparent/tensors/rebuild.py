@@ -17,11 +17,12 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import Division, mirrored_optimizers, shard_of, slot_of_region
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole, local_of
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole
 from keepstep.transparent.tensors.restore import TensorRestore
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.tensors.tensors import local_tensor
 
 MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complements the mirror
 
@@ -79,7 +80,7 @@ def rebuild(
     for name, (storage, geometry, _) in in_snapshot.items():
         entry, key = restore.slots.find(storage), id(layout.parameters.get(name))
         if entry is not None and entry.flags & StorageFlag.LOGGED and key in logged:
-            geometry.view(storage).copy_(local_of(logged[key]))
+            geometry.view(storage).copy_(local_tensor(logged[key]))
     restore.read_contents(source.read_content)
 
     found = {
@@ -98,7 +99,9 @@ def rebuild(
     for name, gradient in found.items():
         placed = layout.parameters[name].grad
         assert placed is not None
-        local_of(placed).copy_(local_of(gradient))  # in place: DDP rounds differently outside its buckets
+        local_tensor(placed).copy_(
+            local_tensor(gradient)
+        )  # in place: DDP rounds differently outside its buckets
     if division.digest(memory.sample(layout.views).values) != described["digest"]:
         raise RestoreError("the tensors that were rebuilt from the mirror differ from its snapshot's samples")
     return list(missing)
@@ -152,7 +155,7 @@ def _bind(restore: TensorRestore, alive: Mapping[int, Optimizer]) -> StorageLayo
         if bound is not region.storage and region.role is StorageRole.STATE:
             if bound.nbytes() != region.storage.nbytes():
                 raise RestoreError(f"{region.name} has another size in the mirror")
-            local = local_of(region.tensor)
+            local = local_tensor(region.tensor)
             memory.view_of(bound).copy_(region.data)
             local.set_(bound, local.storage_offset(), local.shape, local.stride())
             moved = True

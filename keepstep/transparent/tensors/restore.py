@@ -22,7 +22,6 @@ from keepstep.transparent.tensors.layout import (
     StorageLayout,
     StorageRole,
     has_storage,
-    local_of,
 )
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.served_state import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
@@ -30,6 +29,7 @@ from keepstep.transparent.tensors.slots import Slots, StorageEntry, StorageFlag
 from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.transparent.tensors.trees import Merger
 from keepstep.worker.tensors import rng
+from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.transfer import TransferManifest
 
 
@@ -150,7 +150,7 @@ class TensorRestore:
         for name, slot, device_type, fields, placement in self.record.header["gradients"]:
             geometry, existing = _geometry(fields), None
             if name in parameters and (gradient := parameters[name].grad) is not None:
-                local = local_of(gradient)
+                local = local_tensor(gradient)
                 if has_storage(local) and Geometry.of(local) == geometry:
                     existing = local.untyped_storage()
             found[name] = (self._slot(slot, device_type, existing), geometry, _tuples(placement))

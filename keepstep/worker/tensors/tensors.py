@@ -10,13 +10,19 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 
+def local_tensor(tensor: Tensor) -> Tensor:
+    """Return the object that holds this rank's bytes: a DTensor's shard, or else the tensor itself."""
+    # Most tensors are plain, and comparing the type is faster than `isinstance`.
+    if type(tensor) is not Tensor and isinstance(tensor, DTensor):
+        tensor = tensor._local_tensor
+        if hasattr(tensor, "elem"):  # the result of an asynchronous collective; a view waits for it
+            tensor = tensor.view_as(tensor)
+    return tensor
+
+
 def local_part(tensor: Tensor) -> Tensor:
     """Return this rank's shard as a detached tensor that shares its storage."""
-    if isinstance(tensor, DTensor):
-        tensor = tensor._local_tensor
-        if hasattr(tensor, "elem"):  # the result of an async collective; the first use waits for it
-            tensor = tensor.view_as(tensor)
-    return tensor.detach()
+    return local_tensor(tensor).detach()
 
 
 def is_frozen(parameter: Tensor) -> bool:
