@@ -109,9 +109,8 @@ class WorkerService:
                 assert self.spec is not None
                 self._workers.prestart_successor(link.worker, self.spec, message.memory_bytes)
             case ReplayLogStored():
-                if self._announcements.may_report_for(
-                    link.worker, message.rank
-                ):  # else it is a late message from a fenced worker
+                # Else it is a late message from a fenced worker.
+                if self._announcements.may_report_for(link.worker, message.rank):
                     self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
             case ExitReason():
                 self._send(message)

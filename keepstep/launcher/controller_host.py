@@ -62,9 +62,8 @@ class ControllerHost:
 
     def adopt(self, run_dir: Path, node: str) -> None:
         """Supervise a controller that an earlier agent of this node started, if it is still running."""
-        for folder in run_dir.absolute().glob(
-            "controller-*-*/"
-        ):  # named by the agent at failover; nodes may share a run directory
+        # Named by the agent at failover; nodes may share a run directory.
+        for folder in run_dir.absolute().glob("controller-*-*/"):
             its_node = folder.name.split("-", 2)[2]
             if its_node == node and (process := _find_process(folder)) is not None:
                 self._process = process

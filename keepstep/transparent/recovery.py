@@ -232,9 +232,8 @@ class RecoveryThread:
             replaced = {rank for rank in ranks if generation.ranks[rank] not in self._settled.donors}
         if not replaced or not self._collectives.must_restart(replaced):
             return
-        if (
-            not self._tensors.peers.are_in_snapshot
-        ):  # the replacements must learn the replica sets from this rank
+        # The replacements must learn the replica sets from this rank.
+        if not self._tensors.peers.are_in_snapshot:
             return
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
         self._keep_state(generation, holders=(), restart={session.rank})

@@ -146,9 +146,8 @@ def _run_child(child: forking.ForkedChild, imports: _SharedImports) -> None:
     try:
         imports.check_child(child.order.environment)
     except NotForkableError as error:
-        os.sched_setaffinity(
-            0, imports.initial_cpus
-        )  # with OMP_PROC_BIND, the imports have bound this thread
+        # With OMP_PROC_BIND, the imports have bound this thread.
+        os.sched_setaffinity(0, imports.initial_cpus)
         forking.start_normally(child.order, str(error))
     print("keepstep: this process was forked with torch imported", file=sys.stderr, flush=True)
     launch.change_variables(imports.startup_variables)

@@ -93,7 +93,6 @@ class Server:
         tasks = self._connections.tasks
         for connection in tasks:
             connection.shut_down()
-        with contextlib.suppress(
-            TimeoutError
-        ):  # the timeout cancels the tasks, which abort their connections
+        # The timeout cancels the tasks, which abort their connections.
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*tasks.values(), return_exceptions=True), _STOP_TIMEOUT_S)

@@ -238,8 +238,7 @@ def _first_in_slot_order(state: JobState, spares: Sequence[Worker], now_s: float
         state.members.launch.idle_until_s = now_s + state.config.idle_grace_s
     if now_s < state.members.launch.idle_until_s:
         return []
-    state.members.launch.idle_until_s = now_s + max(
-        state.config.idle_grace_s, 1.0
-    )  # in case they are too few
+    # In case they are too few.
+    state.members.launch.idle_until_s = now_s + max(state.config.idle_grace_s, 1.0)
     # A spare that waits before init() is no further than a rank that is still preparing its data.
     return in_rank_order(state, [spare for spare in spares if spare.readiness != BEFORE_INIT])

@@ -49,9 +49,8 @@ def _limits(kind: type) -> tuple[list[tuple[str, float]], list[tuple[str, float]
 def why_report_is_impossible(report: Any, *, world_size: int, newest: int | None) -> str | None:
     """Return why a report is impossible, or None. `newest` is the newest announced generation, if known."""
     generation = getattr(report, "generation", None)
-    if isinstance(
-        generation, int
-    ):  # an announcement holds a `Generation` instead, and its sender is checked elsewhere
+    # An announcement holds a `Generation` instead, and its sender is checked elsewhere.
+    if isinstance(generation, int):
         if generation < 0:
             return f"there is no generation {generation}"
         if newest is not None and generation > newest:

@@ -544,9 +544,8 @@ class JobState:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
-            finished = (
-                self.lifecycle.finishing and not self.lifecycle.stopping
-            )  # a script may end normally on a stop signal
+            # A script may end normally on a stop signal.
+            finished = self.lifecycle.finishing and not self.lifecycle.stopping
             steps, how = (
                 (self.finish.final_step, "finished") if finished else (self.committed_steps(), "ended")
             )

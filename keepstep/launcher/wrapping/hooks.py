@@ -79,9 +79,8 @@ def _note_mlflow_runs(module: Any) -> None:
 def _hook(owner: object, name: str, handler: Callable[..., Any]) -> None:
     """Call `handler` with the function's arguments by name. The function runs if that returns NotImplemented."""
     original = getattr(owner, name, None)
-    if (
-        original is None
-    ):  # the ranks then start without Keepstep, which the hook on `init_process_group` reports
+    # The ranks then start without Keepstep, which the hook on `init_process_group` reports.
+    if original is None:
         return
 
     @functools.wraps(original)

@@ -50,9 +50,8 @@ class PipelineGenerators:
             if generators.is_generator(value):
                 self.found[name] = value
             elif len(pending) < objects.MAX_OBJECTS:
-                with contextlib.suppress(
-                    Exception
-                ):  # an object that cannot be inspected must not stop training
+                # An object that cannot be inspected must not stop training.
+                with contextlib.suppress(Exception):
                     pending += (
                         child for child in self._children(name, value) if _may_hold_generator(child[1])
                     )

@@ -172,9 +172,8 @@ def _check_types(value: Any, path: str, *, is_item: bool = False) -> None:
             inner = f"{path}.{name}" if path else name
             if item is not None or inner == "spec":
                 _check_types(item, inner)
-            elif (
-                inner in (*_MAPPINGS, *_LISTS) and name != "capabilities"
-            ):  # null restores those of Kubernetes
+            elif inner in (*_MAPPINGS, *_LISTS) and name != "capabilities":
+                # Null restores those of Kubernetes.
                 del value[name]
     elif isinstance(value, list):
         for item in value:

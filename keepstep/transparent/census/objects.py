@@ -134,9 +134,8 @@ def function_state(function: types.FunctionType) -> list[object]:
     """Return the parts of `function` that can hold state."""
     owning_global = dict.get(function.__globals__, "__name__")
     attributes = function.__dict__
-    if type(owning_global) is str and exemptions.is_exempt_module(
-        owning_global
-    ):  # such as a decorator's wrapper
+    # Such as a decorator's wrapper.
+    if type(owning_global) is str and exemptions.is_exempt_module(owning_global):
         return [attributes.get("__wrapped__")]
     return [attributes, function.__closure__, function.__defaults__, function.__kwdefaults__]
 

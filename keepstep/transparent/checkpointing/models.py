@@ -255,9 +255,8 @@ def _with_state(
             if shard.blocks == () or not isinstance(state := optimizer.state.get(shard.key), dict):
                 continue
             prefix = (_optimizer_name(owner), "state", paths[0][-1])
-            if (
-                models.setdefault(prefix, paths[0][0]) != paths[0][0]
-            ):  # another of its models has this name too
+            # Another of its models has this name too.
+            if models.setdefault(prefix, paths[0][0]) != paths[0][0]:
                 prefix = (*prefix[:2], ".".join(paths[0]))
             for key, value in list(state.items()):
                 if isinstance(value, Tensor):

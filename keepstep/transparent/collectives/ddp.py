@@ -139,9 +139,8 @@ def _rebuild_before_first_backward(reducer: Any) -> None:
     reducer._push_all_rebuilt_params()
     try:
         reducer._rebuild_buckets()
-    except (
-        RuntimeError
-    ):  # it is waiting for that backward pass, as a GAN's generator is at the other's update
+    except RuntimeError:
+        # It is waiting for that backward pass, as a GAN's generator is at the other's update.
         reducer._reset_state()
         reducer._push_all_rebuilt_params()
         reducer._rebuild_buckets()

@@ -181,9 +181,8 @@ class _Channel:
     def _is_checkpoint_due(self, message: object) -> bool:
         if self._checkpoints is None:
             return False
-        if isinstance(
-            message, _ResumeIteration
-        ):  # an earlier epoch may depend on shared memory that has changed
+        # An earlier epoch may depend on shared memory that has changed.
+        if isinstance(message, _ResumeIteration):
             return True
         # The loop ignores requests after the end of a stream, and only a new epoch can clear that state.
         if not isinstance(message, tuple) or self._ended or self._opening_ended:

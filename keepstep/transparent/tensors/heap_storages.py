@@ -3,28 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor, UntypedStorage
 
-from keepstep.transparent.tensors import (
-    scratch_buffers,
-)
+from keepstep.transparent.tensors import scratch_buffers
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.layout import (
-    StorageRole,
-    has_storage,
-)
-from keepstep.transparent.tensors.served_state import (
-    ServedState,
-)
+from keepstep.transparent.tensors.layout import StorageRole, has_storage
+from keepstep.transparent.tensors.served_state import ServedState
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.tensors import local_tensor
-
-if TYPE_CHECKING:
-    pass
 
 SMALL_BYTES = 4 << 10  # a smaller CPU storage is its own description
 

@@ -99,9 +99,8 @@ def rebuild(
     for name, gradient in found.items():
         placed = layout.parameters[name].grad
         assert placed is not None
-        local_tensor(placed).copy_(
-            local_tensor(gradient)
-        )  # in place: DDP rounds differently outside its buckets
+        # In place: DDP rounds differently outside its buckets.
+        local_tensor(placed).copy_(local_tensor(gradient))
     if division.digest(memory.sample(layout.views).values) != described["digest"]:
         raise RestoreError("the tensors that were rebuilt from the mirror differ from its snapshot's samples")
     return list(missing)

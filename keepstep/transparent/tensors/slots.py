@@ -391,9 +391,8 @@ class Slots:
         """Keep the fingerprinted storages available as they are now. Call before the script continues."""
         touched, self._touched = self._touched, set()
         targets, sources, self.uncopied = [], [], []
-        for entry in (
-            self._strongly_held - touched
-        ):  # the script has dropped it, or the heap presumes it constant
+        # The script has dropped it, or the heap presumes it constant.
+        for entry in self._strongly_held - touched:
             self.held[entry] = dataclasses.replace(self.held[entry], data=None, copied=False)
         self._strongly_held = set()
         for entry in touched:

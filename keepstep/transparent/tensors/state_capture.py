@@ -12,20 +12,11 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import (
-    findings,
-    interception,
-    optimizers,
-    pages,
-    scratch_buffers,
-    traits,
-)
+from keepstep.transparent.tensors import findings, interception, optimizers, pages, scratch_buffers, traits
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.heap_storages import HeapStorages
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import (
-    ServedState,
-)
+from keepstep.transparent.tensors.served_state import ServedState
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.worker.session.recovery_steps import report_inexact
 

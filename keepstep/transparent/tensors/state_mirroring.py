@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from torch import Tensor
 from torch.optim import Optimizer
 
-from keepstep.transparent.tensors import (
-    optimizers,
-)
+from keepstep.transparent.tensors import optimizers
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import (
-    ServedState,
-)
-
-if TYPE_CHECKING:
-    pass
+from keepstep.transparent.tensors.served_state import ServedState
 
 
 class StateMirroring:

@@ -13,21 +13,14 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import (
-    optimizers,
-    pages,
-)
+from keepstep.transparent.tensors import optimizers, pages
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.download import Connection, PieceSource, ReplicaConnection, verify
-from keepstep.transparent.tensors.layout import (
-    OptimizerValues,
-)
+from keepstep.transparent.tensors.layout import OptimizerValues
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restore import Copied, TensorRestore, advance_generators
-from keepstep.transparent.tensors.served_state import (
-    ServedState,
-)
+from keepstep.transparent.tensors.served_state import ServedState
 from keepstep.transparent.tensors.source import MAX_SOURCES, preferred_sources, state_key
 from keepstep.transparent.tensors.state_serving import StateServing
 from keepstep.wire.shared_memory import Phase

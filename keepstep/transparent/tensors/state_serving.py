@@ -10,16 +10,9 @@ from typing import TYPE_CHECKING, Any
 from torch.optim import Optimizer
 
 from keepstep.core.worker.events import ServeState
-from keepstep.transparent.tensors import (
-    memory,
-    optimizers,
-    traits,
-)
+from keepstep.transparent.tensors import memory, optimizers, traits
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.layout import (
-    OptimizerValues,
-    StorageLayout,
-)
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.served_state import (
     ServedState,

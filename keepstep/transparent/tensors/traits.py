@@ -15,9 +15,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 # An optimizer, its parameters if it has ever hidden some, and whether its updates are deferred.
 OptimizerTraits = tuple[Optimizer, tuple[Tensor, ...] | None, bool]
 
-_parameter_ids: WeakIdKeyDictionary = (
-    WeakIdKeyDictionary()
-)  # references would keep discarded parameters alive
+# References would keep discarded parameters alive.
+_parameter_ids: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _deferring: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
 

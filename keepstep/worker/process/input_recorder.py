@@ -150,9 +150,8 @@ class InputRecorder:
 
     def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
         opened = original(file, *args, **kwargs)
-        with contextlib.suppress(
-            OSError, TypeError, ValueError
-        ):  # a descriptor, or a file that cannot be read
+        # A descriptor, or a file that cannot be read.
+        with contextlib.suppress(OSError, TypeError, ValueError):
             name = self._name(os.path.abspath(os.fsdecode(file)))
             if opened.writable():
                 if name in self._files:

@@ -72,9 +72,8 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     _forget_own_command()
     words = list(command[2:])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
-    if (
-        "__mp_main__" in sys.modules
-    ):  # multiprocessing's name for it, under which spawned children pickle its classes
+    # Multiprocessing's name for it, under which spawned children pickle its classes.
+    if "__mp_main__" in sys.modules:
         sys.modules["__mp_main__"] = main
     if sys.version_info < (3, 14):  # later it would hide the script's lazy annotations
         vars(main).update(__annotations__={})

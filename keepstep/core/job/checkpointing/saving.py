@@ -212,9 +212,8 @@ def _advance_save(state: JobState, save: Save, now_s: float) -> None:
         abandon(state, save)
     elif complete and save.error:
         abandon(state, save)
-    elif (
-        complete and state.protection.divergence and not save.committer
-    ):  # found after the save was requested
+    elif complete and state.protection.divergence and not save.committer:
+        # Found after the save was requested.
         fail(state, save, REPLICAS_DIFFER, now_s)
         abandon(state, save)
     elif complete:

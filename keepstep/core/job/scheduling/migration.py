@@ -312,9 +312,8 @@ def _switch_timed_out(state: JobState, now_s: float) -> None:
         force_switch(state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s")
         return
     before, migrations.published_at_timeout = migrations.published_at_timeout, state.progress.published
-    if (
-        before is None or state.progress.published <= before + 1
-    ):  # the barrier of the switch publishes one step
+    # The barrier of the switch publishes one step.
+    if before is None or state.progress.published <= before + 1:
         migrations.switch_until_s = now_s + migrations.switch_timeout_s
         if before is None:
             state.log("the planned switch is waiting for the next optimizer.step()")

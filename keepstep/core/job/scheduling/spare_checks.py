@@ -88,9 +88,8 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
         state.spare_pool.links.good.add(event.node)
         return
     if event.detail and {event.node, event.to} & state.node_health.suspected:
-        state.spare_pool.links.due_s.pop(
-            event.node, None
-        )  # an unreachable agent says nothing about the spare
+        # An unreachable agent says nothing about the spare.
+        state.spare_pool.links.due_s.pop(event.node, None)
         return
     found = event.detail or f"reaches {event.to} at only {size(event.bytes_per_s)}/s"
     state.spare_pool.links.good.discard(event.node)

@@ -15,7 +15,6 @@ if __name__ == "sitecustomize":
             raise
     finally:
         sys.modules.setdefault(__name__, _this)
-        with contextlib.suppress(
-            ImportError, SyntaxError, TypeError
-        ):  # an interpreter that cannot run Keepstep
+        # An interpreter that cannot run Keepstep.
+        with contextlib.suppress(ImportError, SyntaxError, TypeError):
             importlib.import_module("keepstep.launcher.wrapping.hooks").install()

@@ -91,9 +91,8 @@ def _zero3(engine: Any, rank: int | None) -> Iterator[tuple[Tensor, ParameterSha
         index, mesh = place_in(parameter.ds_process_group, rank)
         held = range(start, start + part.ds_numel)
         blocks = flattened_blocks(held, start - index * len(held), parameter.ds_shape, mesh)
-        if held.stop > data.numel() or (
-            data is part and part.dtype != parameter.dtype
-        ):  # on NVMe, or quantized
+        # On NVMe, or quantized.
+        if held.stop > data.numel() or (data is part and part.dtype != parameter.dtype):
             blocks = ()
         yield parameter, ParameterShard(data, data, blocks, is_master=data is not part)
 

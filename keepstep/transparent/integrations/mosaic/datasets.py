@@ -217,9 +217,8 @@ class EpochReader:
             self.close()
             raise StopIteration
         sample_id = self._sample_ids[self.position]
-        if (
-            not sandbox.active()
-        ):  # no download may outlast the sandbox, so there the dataset fetches on demand
+        # No download may outlast the sandbox, so there the dataset fetches on demand.
+        if not sandbox.active():
             self._prefetch()
             self._downloads[dataset.spanner[sample_id][0]].result()
         self.position += 1
