@@ -238,6 +238,9 @@ class Gradients:
         self._dense_parts = parts
         storages = list(map(Tensor.untyped_storage, parts))
         self.storages = dict(zip(map(id, storages), storages, strict=True))
+        if not all(map(UntypedStorage.nbytes, storages)):
+            # A view of a freed storage keeps its size, and its address is then only its offset.
+            parts = [part if part.untyped_storage().nbytes() else part.new_empty(0) for part in parts]
         self._selection = memory.Selection(parts, sampled=True)
 
     def sample(self) -> memory.Reading:

@@ -5,6 +5,7 @@ import torch
 
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.tensors import slots
+from keepstep.transparent.tensors.served_state import ServedState
 from tests.support.tensor_ranks import SMALL, Rank, Script, Store
 
 
@@ -26,3 +27,11 @@ def test_write_through_either_alias_of_a_frozen_weight_is_captured(written, monk
     before = [captured_fingerprint() for _ in range(4)]
     aliases[written][777] = 1
     assert captured_fingerprint() not in before
+
+
+def test_gradient_that_views_a_freed_storage_is_not_read():
+    flat, parameter, gradients = torch.ones(100), torch.nn.Parameter(torch.ones(80)), ServedState().gradients
+    parameter.grad = flat[20:]
+    flat.untyped_storage().resize_(0)
+    gradients.before_capture({"weight": parameter})
+    assert gradients.sample().values == [b""]
