@@ -43,6 +43,7 @@ def postpone_exit(state: JobState, early_exit: EarlyExit) -> None:
     checkpoints.started = False
     checkpoints.loading = set()
     state.lifecycle.restart()
+    state.progress.restart_from(0)
     state.lifecycle.cancel_finishing()
     state.lifecycle.cancel_ending()
     state.finish.cancel()

@@ -107,11 +107,14 @@ def leave(job, step):
 @pytest.mark.parametrize("restarts_controller", [False, True])
 @pytest.mark.parametrize("progress", [KILLED, STOPPED])
 def test_script_that_leaves_early_starts_again_once_if_it_resumes(progress, outcome, restarts_controller):
-    job = leave(resuming(progress).start_ranks(), 100)
+    job = resuming(progress).start_ranks()
+    job.state.end_setup()
+    leave(job, 100)
     if restarts_controller:
         job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
         job.state = job.machine.state
         job.send(AgentJoined(node="node0", slots=2, peer="node0:1"))
+    assert not job.state.progress.setup_over
     report(job.find(SNAPSHOT).start_ranks(load=False), outcome, outcome, ahead=0)
     if outcome == "loaded":
         assert not job.find(SNAPSHOT).start_ranks().generation.checkpoint
