@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
@@ -484,7 +486,12 @@ class Issuer:
         if recorded is not None and len(recorded) == call.output_bytes:
             buffer = torch.frombuffer(recorded, dtype=torch.uint8).clone()  # the copy is aligned
             saved, renaming = Scratch.over(buffer, call.output_shapes).tensors, self._results.renaming
-            if renaming is not None and call.is_source and not torch.equal(call.outputs[0].cpu(), saved[0]):
+            if (
+                renaming is not None
+                and call.is_source
+                and not torch.equal(call.outputs[0].cpu(), saved[0])
+                and not _is_synchronizing_weights()
+            ):
                 renaming.overridden.append(at_script_line("a broadcast"))
             adopt_all(call.outputs, saved)
         elif not call.is_sparse:
@@ -494,6 +501,14 @@ class Issuer:
                     plain[0] = [plain[0]]
                 fake_collectives.fill_outputs(name, size, rank, plain)
         return DoneWork(call.outputs)
+
+
+def _is_synchronizing_weights() -> bool:
+    """Return whether DDP or FSDP broadcasts a model's weights. Without a seed, those differ in every setup."""
+    return any(
+        frame.f_code.co_name == "_sync_params_and_buffers"
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _record(results: WarmupResultCache, key: Any, result: Scratch) -> None:
