@@ -7,6 +7,9 @@ exclude_docs: |
   *.py
   __pycache__/
 
+hooks:
+  - docs/hooks.py
+
 theme:
   name: material
   font: false  # load nothing from the network

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from markdown.extensions.toc import slugify
 
+from docs.hooks import source_files
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.main import COMMANDS, app, command_of
 from keepstep.config.script_check import LAUNCHERS
@@ -17,7 +18,8 @@ from keepstep.config.script_check import LAUNCHERS
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+OUTSIDE_PAGES = sorted({*ROOT.glob("*.md"), *(path for path in source_files() if path.suffix == ".md")})
+PAGES = [*OUTSIDE_PAGES, *sorted(DOCS.rglob("*.md"))]
 FLAG = re.compile(r"(?<![\w-])--?[a-z][\w-]*")
 
 
@@ -104,7 +106,7 @@ def missing_pages(text: str) -> list[str]:
     A section follows its page as an anchor, or after a comma as a heading in quotes.
     """
     missing = []
-    for found in re.finditer(r'(docs/[\w/-]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?', text):
+    for found in re.finditer(r'((?:docs|keepstep|benchmarks)/[\w/-]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?', text):
         page, section = ROOT / found[1], found[2] or found[3]
         if not page.exists() or (section and slugify(section, "-") not in anchors(page)):
             missing.append(found[0])
@@ -125,12 +127,13 @@ def test_pages_named_in_source_exist(folder: str) -> None:
     assert not {relative(path): missing for path in sources if (missing := missing_pages(read(path)))}
 
 
-@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"])
-def test_links_outside_the_site_resolve(name: str) -> None:
+@pytest.mark.parametrize("path", OUTSIDE_PAGES, ids=relative)
+def test_links_outside_the_manual_resolve(path: Path) -> None:
     """MkDocs checks the links in docs/."""
-    for target, anchor in re.findall(r"\]\((?!https?:)([^)#]+)#?([^)]*)\)", read(ROOT / name)):
-        assert (ROOT / target).exists(), target
-        assert not anchor or anchor in anchors(ROOT / target), f"{target}#{anchor}"
+    for name, anchor in re.findall(r"(?<!\\)\]\((?!https?:)([^)#]*)#?([^)]*)\)(?!`)", read(path)):
+        target = path.parent / name if name else path
+        assert target.exists(), name
+        assert not anchor or anchor in anchors(target), f"{name}#{anchor}"
 
 
 def test_index_links_to_every_page() -> None:
