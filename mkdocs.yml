@@ -113,18 +113,7 @@ nav:
   - Design:
       - design/architecture.md
       - design/recovery-protocol.md
-      - design/failure-detection.md
-      - design/controller-failover.md
-      - design/per-rank-state.md
-      - design/mirrored-shards.md
-      - design/checkpoints.md
-      - design/state-transfer.md
-      - design/replica-verification.md
-      - design/fleet-monitor.md
-  - Design of transparent mode:
-      - design/transparent/protocol.md
-      - design/transparent/state-capture.md
-      - design/transparent/verification.md
+      - design/transparent.md
   - Benchmarks:
       - benchmarks/results.md
       - benchmarks/gpu-faults.md

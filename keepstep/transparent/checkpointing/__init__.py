@@ -1,4 +1,4 @@
-"""Checkpoints of unmodified scripts. See docs/design/checkpoints.md.
+"""Checkpoints of unmodified scripts. See README.md.
 
 This file must not import torch: `start` runs before the script does.
 """

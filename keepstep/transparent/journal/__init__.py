@@ -1,4 +1,4 @@
 """Makes a segment's effects on files happen once, although a replacement runs that segment again.
 
-For transparent mode. Start with `service.py`, and see docs/design/transparent/state-capture.md.
+For transparent mode. Start with `service.py`, and see README.md.
 """

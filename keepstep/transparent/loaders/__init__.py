@@ -1,4 +1,4 @@
-"""Makes DataLoader iterators with worker processes restorable. See docs/design/transparent/state-capture.md."""
+"""Makes DataLoader iterators with worker processes restorable. See README.md."""
 
 from keepstep.transparent.loaders.patches import install
 from keepstep.transparent.loaders.rules import after_restore, before_restore

@@ -1,6 +1,6 @@
 """Keeps a spare's start-up and warm-up from changing the job's files. Must not import torch.
 
-See docs/design/transparent/verification.md.
+See README.md.
 """
 
 from keepstep.transparent.sandbox.lifecycle import (

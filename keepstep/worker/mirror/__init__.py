@@ -1,4 +1,4 @@
 """Mirrored shards: copy a rank's state to another process at every step, and rebuild it after a failure.
 
-`mirror` writes and `rebuild` reads. Both modes use them. See docs/design/mirrored-shards.md.
+`mirror` writes and `rebuild` reads. Both modes use them. See keepstep/worker/mirror/README.md.
 """

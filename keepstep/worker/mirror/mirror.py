@@ -1,4 +1,4 @@
-"""Keep a rank's mirror able to rebuild its last committed step. See docs/design/mirrored-shards.md."""
+"""Keep a rank's mirror able to rebuild its last committed step. See keepstep/worker/mirror/README.md."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 A router answers either from the interface on which a packet arrived, or always from one *shared* address,
 such as a loopback. An interface is the end of one cable, so all addresses seen just before it belong to one
 switch. The same rule would merge every spine in front of a shared address, so it needs evidence that an
-address is an interface. docs/design/fleet-monitor.md lists the rules.
+address is an interface. keepstep/monitor/network/README.md lists the rules.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Asynchronous saves of `torch.distributed.checkpoint`, which a recovery repeats.
 
 A save outlasts the segment that began it, so the log cannot replay it. Instead, snapshots hold its staged state and
-its arguments until it has finished on all ranks. See docs/design/transparent/protocol.md.
+its arguments until it has finished on all ranks. See keepstep/transparent/collectives/README.md.
 """
 
 from __future__ import annotations
