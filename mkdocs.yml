@@ -114,7 +114,4 @@ nav:
       - design/architecture.md
       - design/recovery-protocol.md
       - design/transparent.md
-  - Benchmarks:
-      - benchmarks/results.md
-      - benchmarks/gpu-faults.md
-      - benchmarks/comparison.md
+  - benchmarks.md

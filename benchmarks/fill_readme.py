@@ -1,4 +1,4 @@
-"""Write the tables of docs/benchmarks/results.md and the README's headline figures from benchmark JSON.
+"""Write the tables of benchmarks/README.md and the headline figures of the README and the manual.
 
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
@@ -20,7 +20,10 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks import budgets
 
 ROOT = Path(__file__).resolve().parent.parent
-README, RESULTS = ROOT / "README.md", ROOT / "docs" / "benchmarks" / "results.md"
+README = ROOT / "README.md"
+RESULTS = ROOT / "benchmarks" / "README.md"
+COMPARISON = ROOT / "benchmarks" / "comparison" / "comparison.md"
+SUMMARY = ROOT / "docs" / "benchmarks.md"
 
 # For each benchmark: label -> format string over the benchmark's figures.
 TABLES = {
@@ -316,13 +319,20 @@ def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
     return replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
 
 
+def update_summary(text: str, results: dict[str, dict[str, Any]]) -> str:
+    """Update the headline figures, and copy the run times from the comparison's page."""
+    section = COMPARISON.read_text(encoding="utf-8").partition("## Run time")[2]
+    run_times = section.partition("![")[0].strip()  # the table and its notes, without the chart
+    return replace_block(update_readme(text, results), "comparison", run_times)
+
+
 def main(folder: Path) -> None:
     names = sorted({*TABLES, *(benchmark for benchmark, _, _ in HEADLINES)})
     paths = [folder / f"{name}.json" for name in names]
     results = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
     if not results:
         raise SystemExit(f"{folder} has no JSON file for {', '.join(names)}: run make bench first")
-    for page, update in ((RESULTS, update_results), (README, update_readme)):
+    for page, update in ((RESULTS, update_results), (README, update_readme), (SUMMARY, update_summary)):
         page.write_text(update(page.read_text(encoding="utf-8"), results), encoding="utf-8")
     budgets.PUBLISHED.write_text(json.dumps(publish(results), indent=2) + "\n", encoding="utf-8")
 

@@ -1,4 +1,4 @@
-"""Write docs/benchmarks/comparison.md, its chart and the page of the long steps from the results of peers.py."""
+"""Write the pages and the chart in benchmarks/comparison/ from the results of peers.py."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from benchmarks.comparison.runs import RANKS, TIMEOUT_S, System
 from benchmarks.comparison.shape import BATCH, CONTEXT, LONG_BATCH
 from benchmarks.comparison.systems import LONG_SAVE_EVERY, LONG_SYSTEMS, LONG_TIMEOUT_S, SAVE_EVERY, SYSTEMS
 
-DOCS = Path(__file__).resolve().parent.parent / "docs" / "benchmarks"
-PAGE, CHART = DOCS / "comparison.md", DOCS / "comparison.png"
-LONG_PAGE = DOCS / "comparison-long-steps.md"
+FOLDER = Path(__file__).resolve().parent / "comparison"
+PAGE, CHART = FOLDER / "comparison.md", FOLDER / "comparison.png"
+LONG_PAGE = FOLDER / "comparison-long-steps.md"
 OURS = [system for system in SYSTEMS if system.how == "keepstep"]
 FAULTED = [system for system in SYSTEMS if system.faults]
 Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # headings and rows
@@ -96,12 +96,12 @@ Keepstep runs with its default flags. The other systems have much shorter timeou
 
 DESIGN_ADVANTAGES = """\
 - **Other hangs.** Keepstep recognizes a stopped process by its state. A worker that is deadlocked instead is replaced only after
-  the [hang timeout](../reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems detect both by their timeouts.
+  the [hang timeout](../../docs/reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems detect both by their timeouts.
 - **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them. Its runs
   here save none.
 - **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.
-- **torchft** continues with fewer replicas when no replacement is available, while Keepstep waits. It also offers DiLoCo and
-  LocalSGD for slow links between sites.
+- **torchft** continues with fewer replicas when no replacement is available, without a restart. Keepstep waits, or with
+  `--nnodes MIN:MAX` restarts on fewer nodes. torchft also offers DiLoCo and LocalSGD for slow links between sites.
 - **NVRx** restarts within the process and is designed for large NCCL jobs. Here it runs on gloo, which it does not target.
 """
 
@@ -271,7 +271,7 @@ def status(met: bool) -> str:
 
 
 def write(
-    runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any], folder: Path = DOCS
+    runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any], folder: Path = FOLDER
 ) -> None:
     """Write the page and the chart."""
     (folder / PAGE.name).write_text(page(runs, not_run, plan), encoding="utf-8")
@@ -319,7 +319,7 @@ def page(runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any
 
 
 def write_long_steps(
-    runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any], folder: Path = DOCS
+    runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any], folder: Path = FOLDER
 ) -> None:
     """Write the page of the workload with steps of about a second."""
     found = tables(runs, LONG_SYSTEMS)

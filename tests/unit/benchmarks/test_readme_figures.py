@@ -66,12 +66,20 @@ def test_page_lists_the_published_misses() -> None:
     assert fill_readme.update_results(RESULTS, {}) == RESULTS
 
 
+def test_manual_has_the_figures_of_the_readme_and_the_comparison() -> None:
+    summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
+    assert fill_readme.update_summary(summary, {}) == summary, "run benchmarks/fill_readme.py"
+    for _, label, _ in fill_readme.HEADLINES:
+        assert all(line in summary for line in README.splitlines() if line.startswith(f"| {label} |"))
+
+
 def test_rerun_replaces_its_published_values_and_misses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = budgets.read_published()
-    for module, name in ((budgets, "PUBLISHED"), (fill_readme, "README"), (fill_readme, "RESULTS")):
-        monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path)))
+    pages = [(fill_readme, name) for name in ("README", "RESULTS", "SUMMARY")]
+    for module, name in ((budgets, "PUBLISHED"), *pages):
+        monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path / name)))
     figures = {"check_share_0p8m": 0.005, "check_share_16m": 0.006}
     (tmp_path / "replica_check.json").write_text(json.dumps({"figures": figures, "versions": VERSIONS}))
     fill_readme.main(tmp_path)
