@@ -1,4 +1,4 @@
-"""Checkpoint storage for both modes. docs/reference/checkpoint-format.md describes the files.
+"""Checkpoint storage for both modes. keepstep/checkpoint/README.md describes the files.
 
 Start with `layout.py` for the files' names, then read `writer.py` and `reader.py`. Agents list, commit and
 delete checkpoints, so importing `layout`, `manifest` or `reader` does not import torch.

@@ -61,7 +61,7 @@ def server():
 
 @pytest.mark.parametrize("spares", [1, 0], ids=["spare", "restart-in-place"])
 def test_the_server_notices_only_that_sessions_resume(tmp_path, server, spares):
-    guide = (ROOT / "docs/guides/external-resources.md").read_text()
+    guide = (ROOT / "docs/guides/external-resources.md").read_text().partition("## External resources")[2]
     (tmp_path / "train.py").write_text(re.search(r"```python\n(.*?)```", guide, re.DOTALL)[1] + TRAINING)
     shutil.copy(SCRIPTS / "scoreboard.py", tmp_path)
     job = JobDescription(tmp_path / "train.py", [str(server.server_address[1])], spares=spares)

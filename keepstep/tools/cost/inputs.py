@@ -1,6 +1,6 @@
 """Validated inputs of the cost model. Times are in hours, and money is in the currency of the price.
 
-docs/guides/cost-estimates.md gives the sources of measured and published defaults. The others are adjustable assumptions.
+keepstep/tools/cost/README.md gives the sources of measured and published defaults. The others are adjustable assumptions.
 """
 
 from __future__ import annotations

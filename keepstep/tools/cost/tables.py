@@ -8,7 +8,7 @@ from keepstep.tools.cost.analysis import CostAnalysis, caveats, count, hours, mo
 from keepstep.tools.cost.simulation import Deviations
 
 LLAMA_MFU = "Llama 3 reports 38-43%"
-# As in docs/guides/cost-estimates.md, which has their full sources.
+# As in keepstep/tools/cost/README.md, which has their full sources.
 FORMULAS = (
     ("Young's interval", "√(2δM)", "Young, CACM 1974"),
     ("Daly's interval", "√(2δM) · (1 + ⅓√(δ/2M) + ⅑ δ/2M) − δ", "Daly, FGCS 2006, equation 37"),
@@ -128,7 +128,7 @@ def _sources(analysis: CostAnalysis) -> list[str]:
         "from a failure to the first new step. λ: failure rate of one group. q: share of failures "
         "that live migration resolves if a spare is available. r: duration of a migration. o: its "
         "step time overhead. L: time until a failed machine is a spare again. B: share of failures "
-        "that find no spare, by Erlang's formula. See docs/guides/cost-estimates.md.",
+        "that find no spare, by Erlang's formula. See keepstep/tools/cost/README.md.",
         "Goodput is the share of time spent on new steps. The next column is a simulation of the same "
         f"job; they differ by {worst:.1%} at most.",
         "Strategies without spares assume that a replacement machine is found within the restart "

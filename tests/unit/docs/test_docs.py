@@ -78,7 +78,7 @@ def test_command_lines_are_valid(path: Path) -> None:
         if name == "prove" and "--" not in own:
             own += script + after
         flags = {*FLAG.findall(own)} - {"--help", "-h"}
-        signed_text = (name, path.name) == ("ledger", "ledger.md")
+        signed_text = (name, path.name) == ("ledger", "guarantee.md")
         if not signed_text and (command is None or not flags <= accepted_flags(command)):
             wrong.append(f"keepstep {name}{rest}")
     wrong += [name for name in re.findall(r"`make ([a-z-]+)", text) if f"\n{name}:" not in MAKEFILE]

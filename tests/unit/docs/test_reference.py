@@ -33,6 +33,10 @@ def reference(name: str) -> str:
     return (ROOT / "docs" / "reference" / name).read_text(encoding="utf-8")
 
 
+def readme(package: str) -> str:
+    return (ROOT / "keepstep" / package / "README.md").read_text(encoding="utf-8")
+
+
 def row_of(text: str, start: str) -> str:
     [row] = [line for line in text.splitlines() if line.startswith(start)]
     return row
@@ -48,7 +52,7 @@ def test_generated_page_is_current(name: str) -> None:
 
 
 def test_guarantee_rules_match_the_constants() -> None:
-    text = " ".join(reference("guarantee.md").split())
+    text = " ".join((reference("guarantee.md") + readme("tools/guarantee")).split())
     terms, xids = Terms(), ", ".join(map(str, APPLICATION))
     assert SILENT_S == REPEAT_S == 24 * 3600 and INTERVAL_S == 3600, "the pages say a day and an hour"
     for rule in (
@@ -65,13 +69,13 @@ def test_guarantee_rules_match_the_constants() -> None:
         f"`{health_warnings.COMPONENT_WORDS}`",
     ):
         assert rule in text, rule
-    assert "prints the head of the chain every hour" in " ".join(reference("ledger.md").split())
-    resolved = re.findall(r"`([^`]+)`", row_of(reference("guarantee.md"), "| `live migration`"))
+    assert "prints the head of the chain every hour" in text
+    resolved = re.findall(r"`([^`]+)`", row_of(readme("tools/guarantee"), "| `live migration`"))
     assert set(resolved) == {outcome.value for outcome in classify.LOSSLESS_OUTCOMES}
 
 
 def test_every_cost_formula_is_listed_with_its_source() -> None:
-    lines = (ROOT / "docs" / "guides" / "cost-estimates.md").read_text(encoding="utf-8").splitlines()
+    lines = readme("tools/cost").splitlines()
     for _, formula, source in FORMULAS:
         assert any(f"| {formula} |" in line and source.split()[0].strip(",") in line for line in lines)
 
@@ -132,5 +136,5 @@ def test_every_incident_cause_and_resolution_is_listed() -> None:
 
 def test_every_ledger_note_with_a_literal_subject_is_listed() -> None:
     subjects = set(re.findall(r'"about": "(\w+)"', source_text("keepstep")))
-    cells = " ".join(re.findall(r"(?m)^\| ([^|]+)\|", reference("ledger.md")))
+    cells = " ".join(re.findall(r"(?m)^\| ([^|]+)\|", readme("ledger")))
     assert subjects and subjects <= set(re.findall(r"`(\w+)`", cells))

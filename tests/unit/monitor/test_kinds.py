@@ -49,7 +49,8 @@ def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
 
 def test_docs_list_every_signal_with_its_default_action() -> None:
     page = PAGE.read_text(encoding="utf-8")
-    assert all(f"`{kind}`" in page for kinds in CONTROLLER_SIGNALS.values() for kind in kinds)
+    notes = (PAGE.parents[2] / "keepstep/monitor/sources/README.md").read_text(encoding="utf-8")
+    assert all(f"`{kind}`" in page + notes for kinds in CONTROLLER_SIGNALS.values() for kind in kinds)
     for source in SOURCE_CLASSES.values():
         for kind, what in source.kinds.items():
             shown = "any" if kind == "*" else f"`{kind}`"

@@ -1,4 +1,4 @@
-"""The cost model against independently published figures. docs/guides/cost-estimates.md lists the sources."""
+"""The cost model against independently published figures. keepstep/tools/cost/README.md lists the sources."""
 
 from __future__ import annotations
 
