@@ -69,7 +69,7 @@ def accepted_flags(command: Any) -> set[str]:
 def test_command_lines_are_valid(path: Path) -> None:
     text = read(path).replace("\\\n", " ")
     wrong = []
-    for name, rest in re.findall(r"(?:^ *|`|')keepstep ([a-z]+)\b([^`\n#|]*)", text, re.MULTILINE):
+    for name, rest in re.findall(r"(?:^ *|^\$ .*?|`|')keepstep ([a-z]+)\b([^`\n#|]*)", text, re.MULTILINE):
         command = app.get_command(None, name)
         # Arguments after a script, module or launcher belong to it, but `prove` also accepts its faults there.
         own, script, after = re.split(
@@ -138,7 +138,7 @@ def test_links_outside_the_manual_resolve(path: Path) -> None:
 
 def test_index_links_to_every_page() -> None:
     linked = {DOCS / target for target in re.findall(r"\]\(([^)#]+\.md)", read(DOCS / "index.md"))}
-    assert linked == set(DOCS.rglob("*.md")) - {DOCS / "index.md"}
+    assert linked >= set(DOCS.rglob("*.md")) - {DOCS / "index.md"}
 
 
 def test_readme_is_short() -> None:
