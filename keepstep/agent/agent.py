@@ -296,7 +296,7 @@ class Agent:
             self._dirs.make_segments(spec.job, config.node)
             self._begin(spec)
             size = f"{'up to ' if spec.min_nodes else ''}{spec.world_size} ranks"
-            self._notify(f"{config.node} joined job {spec.job} with {size}", "info")
+            self._notify(f"{config.node} joined job {spec.job}, which has {size}", "info")
         except (OSError, ValueError) as error:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
