@@ -46,6 +46,8 @@ nav:
   - Start here:
       - index.md
       - getting-started.md
+      - tutorial.md
+      - troubleshooting.md
       - concepts.md
       - limitations.md
       - promises.md
