@@ -18,7 +18,7 @@ from tests.support.processes import cut_power
 from tests.support.waiting import wait_until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/tutorial.md"
-SHOWN_FOLDER = "/home/ada/tutorial"
+SHOWN_FOLDER = "/shared/tutorial"
 WAIT_S = 600.0
 # Steps, fractions, PIDs and hashes differ between runs. Small numbers, such as ranks and lost steps, must not.
 # Whether a step is recomputed depends on the moment of the kill.
