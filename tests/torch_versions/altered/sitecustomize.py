@@ -36,7 +36,9 @@ def alter():
                 del torch._C._storage_id
             case "last-patches":
                 only_for_keepstep(
-                    torch.jit._builtins, "_register_builtin", lambda function, name: "foreach" in name
+                    torch.jit._builtins,
+                    "_register_builtin",
+                    lambda function, name: "foreach" in name and hasattr(function, "__wrapped__"),
                 )
             case "connections":
                 only_for_keepstep(c10d.ProcessGroupGloo, "_set_default_timeout", error=RuntimeError)
