@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.tensors.interception import never_compile
+from keepstep.worker.process.uncompiled import never_compile
 
 
 class BackwardLoss:

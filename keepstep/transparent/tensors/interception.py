@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.jit._builtins import _find_builtin, _register_builtin
 
 from keepstep.patching.pytorch import torch_patches
+from keepstep.worker.process.uncompiled import never_compile
 
 _OPERATORS = "setitem iadd isub imul itruediv ifloordiv imod ipow iand ior ixor ilshift irshift"
 # These change how a tensor views its storage, or its flags, and leave the bytes alone.
@@ -87,13 +88,6 @@ def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
         _register_builtin(foreach, operator)
     never_compile(foreach)
     return foreach
-
-
-def never_compile(function: Callable[..., Any]) -> None:
-    """Keep `torch.compile` from taking over a function, and its callees, when eager code calls it."""
-    frames: Any = torch._C._dynamo.eval_frame
-    skip = frames._FrameAction.SKIP
-    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
 
 
 def _show_originals(module: Any) -> None:

@@ -17,12 +17,16 @@ from torch.distributed.fsdp import FSDPModule
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.worker.process.uncompiled import never_compile
+
 _ordinals: weakref.WeakKeyDictionary[DistributedDataParallel, int] = weakref.WeakKeyDictionary()
 _counts: Counter[int] = Counter()  # number of wrappers, by the ID of their process group
 
 
 def track_ddp_wrappers() -> None:
     """Start tracking new DDP wrappers. Call once, before the script can construct one."""
+    # Compiled autograd builds a module below a compiled function. Dynamo would crash on it while it is half built.
+    never_compile(_track)
     register_module_module_registration_hook(_track)
 
 

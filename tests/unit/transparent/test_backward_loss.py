@@ -1,6 +1,7 @@
 """The loss that is charted for an unmodified script."""
 
 import weakref
+from collections import OrderedDict
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch.utils.checkpoint import checkpoint
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent import backward_loss
+from keepstep.worker.tensors.wrappers import track_ddp_wrappers
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +59,10 @@ def test_graph_is_neither_kept_nor_extended(weight):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compiled_autograd", [False, True])
-def test_compiled_step_has_the_same_graphs(weight, compiled_autograd):
+def test_compiled_step_has_the_same_graphs(weight, compiled_autograd, monkeypatch):
+    monkeypatch.setattr(torch.nn.modules.module, "_global_module_registration_hooks", OrderedDict())
+    track_ddp_wrappers()
+
     def graphs_of_three_steps():
         graphs = []
         torch._dynamo.reset()
