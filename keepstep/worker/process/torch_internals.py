@@ -145,6 +145,7 @@ INTERNALS: dict[str, str] = {
     f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._shutdown_workers": LOADERS,
     "torch._C._storage_id": TRANSPARENT,
     "torch._C._has_storage": TRANSPARENT,
+    "torch._is_functional_tensor": TRANSPARENT,
     "torch._C._set_conj": TRANSPARENT,
     "torch._C._set_neg": TRANSPARENT,
     "torch._C._autograd._get_sequence_nr": TRANSPARENT,

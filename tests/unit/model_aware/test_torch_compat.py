@@ -21,7 +21,7 @@ NOT_FROM_TORCH = {
     *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
     *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank", "_identity", "_segment"),
-    *("_replace", "_bit_generator"),
+    *("_replace", "_bit_generator", "_is_gil_enabled"),
     *("_backend_options", "_fabric", "_group", "_request", "_store", "_uses_pair_communicator"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
@@ -30,6 +30,11 @@ NOT_FROM_TORCH = {
 # Attributes that PyTorch sets only on some objects, so their absence proves nothing.
 OPTIONAL_ATTRIBUTES = {
     "_comm_ptr",
+    "_schedulers",  # of a scheduler that consists of others
+    *(
+        "_dispatch_keys",
+        "_storage_address",
+    ),  # without them, the self-test of `TensorGuard` selects the getters
     "_FR_SELF_RECORDING_BACKENDS",
     *(
         "_C",
