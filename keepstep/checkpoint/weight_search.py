@@ -11,7 +11,7 @@ import gc
 import re
 import sys
 import traceback
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from types import CellType, FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -163,7 +163,8 @@ def _hides_modules(value: Any) -> bool:
 
 def _attributes(value: Any) -> dict[str, Any]:
     attributes: dict[str, Any] = {}
-    if type(value).__dictoffset__:
+    # Reading the `__dict__` of an `OrderedDict` creates it. A drill, which does not save, would see that as a change.
+    if type(value).__dictoffset__ and type(value) is not OrderedDict:
         with contextlib.suppress(AttributeError, TypeError):  # a native type need not expose its dictionary
             attributes = dict.copy(object.__getattribute__(value, "__dict__"))
     for base in type(value).__mro__:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import math
 import weakref
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import CellType, FrameType
@@ -318,6 +319,8 @@ def _modules_in(frames: Sequence[FrameType]) -> Iterator[nn.Module]:
     for value in values:
         if type(value) is CellType:
             value = next(iter(gc.get_referents(value)), None)
+        if type(value) is OrderedDict:  # reading its attributes would change its snapshot
+            continue
         for held in [value] if issubclass(type(value), nn.Module) else [value, *namespace_of(value).values()]:
             items = held if type(held) in (list, tuple) and len(held) <= _MAX_STAGES else [held]
             yield from (item for item in items if issubclass(type(item), nn.Module))

@@ -8,6 +8,8 @@ import torch
 from torch import nn
 
 from keepstep.checkpoint import weight_search
+from keepstep.transparent.snapshot import Heap, compare
+from tests.unit.transparent.snapshot.driver import InlineStorages
 
 
 @dataclasses.dataclass(slots=True)
@@ -70,3 +72,13 @@ def test_search_is_incomplete_if_it_stops_among_modules():
     assert search.is_complete
     search.search([("targets", [nn.Identity() for _ in range(1000)])])
     assert not search.is_complete
+
+
+def test_search_leaves_a_snapshot_of_the_model_unchanged():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2))
+    heap = Heap(InlineStorages(), isolated=True)
+    heap.capture((), model)
+    before = heap.image()
+    weight_search.WeightSearch().search([("model", model)])
+    heap.capture((), model)
+    assert not compare(before, heap.image())
