@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, cast
 
+import torch
 from torch.optim import Optimizer
 
 from keepstep.transparent import loaders, sandbox
@@ -28,6 +29,7 @@ from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 from keepstep.worker.process import input_recorder
+from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.tensors import generators
 
 MAX_WAYPOINTS = 64
@@ -114,6 +116,10 @@ class ScriptState:
 
     def capture(self, point: CommitPoint, step: int, device_wait: DeviceWait | None = None) -> Captured:
         """Capture the state at commit point `step`. No element of a tensor is read before `device_wait` has ended."""
+        # A warm-up or a drill waits here. A pending copy to the host, or a kernel on another stream, would be missing
+        # from its capture, and would overwrite what a restore has written.
+        if device_wait is None and has_current_context():
+            torch.cuda.synchronize()
         stack = point.stack()
         self.tensors.capture.before_capture(point.optimizer, stack)
         extra = (

@@ -33,7 +33,8 @@ def queue_work(*_):
     noise = torch.randn(1 << 19, device="cuda")
     mark("before the last collective")
     dist.all_reduce(noise)
-    control.configure(copy_ms=250)
+    # The copies of a warm-up must outlast a restore that does not wait for them.
+    control.configure(copy_ms=250 if optimizer.state else 1500)
     small.copy_(noise[:8], non_blocking=True)
     large.copy_(noise[:2048], non_blocking=True)
     control.configure()
