@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
+from keepstep.worker.transfer.pinned import await_event, tolerate_graph_capture
 
-_POLL_S = 0.002
 _POLL_LIMIT_S = 600.0  # after that, the work is left to the training thread
 
 
@@ -83,14 +81,11 @@ class AfterCopies:
             self.ended.set()
 
     def _await_copies(self) -> None:
-        deadline_s = time.monotonic() + _POLL_LIMIT_S
         try:
             for event in [copy.arrived for copy in self._copies if copy.arrived is not None]:
                 torch.cuda.set_device(event.device)  # a new thread would create a context on GPU 0
                 tolerate_graph_capture()
-                while not event.query():
-                    if self.ended.wait(_POLL_S) or time.monotonic() > deadline_s:
-                        return
+                await_event(event, _POLL_LIMIT_S, self.ended.is_set)
         except RuntimeError:  # a GPU's error persists, so `finish` gets it too
             return
         with self._lock:
