@@ -183,7 +183,8 @@ def advance_startup(state: JobState, now_s: float) -> None:
             )
             state.checkpoints.note_loaded_size(checkpoint, size)
             record_resize(state, generation)
-            reason = f"{size} workers are ready: all ranks start at step {generation.start_step}"
+            ready = "1 worker is ready" if size == 1 else f"{size} workers are ready"
+            reason = f"{ready}: all ranks start at step {generation.start_step}"
             start_generation(state, generation, reason, now_s)
             generation_started(state, generation, now_s)
             for worker in state.members.active():
