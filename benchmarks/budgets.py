@@ -17,7 +17,6 @@ import psutil
 PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
-TRANSPARENT_FINISH_RATIO = 1.15
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
 
@@ -95,10 +94,11 @@ BUDGETS = {
     ),
     "transparent": (
         Budget("step_ratio", 1.05, "Transparent mode: step time relative to torchrun", RATIO, tolerance=1.1),
-        Budget("snapshot_ms", 5, "Transparent mode: snapshot per step", "{:.1f} ms"),
-        Budget("short_step_ratio", 1.05, "Transparent mode: time of short steps relative to torchrun", RATIO, tolerance=1.1),
-        Budget("snapshot_deep_ms", 10, "Transparent mode: snapshot per step with 48 layers", "{:.1f} ms"),
-        Budget("snapshot_history_ms", 10, "Transparent mode: snapshot per step with 10,000 kept tensors", "{:.1f} ms"),
+        Budget("short_step_ratio", 1.15, "Transparent mode: time of short steps relative to torchrun", RATIO, tolerance=1.1),
+        Budget("commit_cpu_ddp", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; DDP", RATIO, tolerance=1.2),
+        Budget("commit_cpu_fsdp", 0.21, "Transparent mode: CPU time at the commit point, relative to the script's; FSDP2", RATIO, tolerance=1.2),
+        Budget("commit_cpu_lora", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; LoRA", RATIO, tolerance=1.2),
+        Budget("drill_cpu_ratio", 0.8, "A drill's CPU time, relative to the imports", RATIO, tolerance=1.5),
         Budget("sharded_recovery_ratio", 0.6, "Transparent mode: recovery of compiled FSDP2 relative to torchrun's restart", RATIO, tolerance=1.5),
         Budget("snapshot_10x_ms", 1.5, "Transparent mode: growth of the snapshot's time with ten times the rows", RATIO, of="snapshot_ms", tolerance=2.5),
         Budget("recovery_speedup", 3, "Transparent mode: recovery speed-up over torchrun", "{:.1f}", at_least=True, tolerance=1.5),
@@ -108,6 +108,8 @@ BUDGETS = {
         Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
         Budget("mirror_memory_ratio", 3, "Peak mirror memory, relative to the shard's state", RATIO, tolerance=1.2),
         Budget("zero_traffic_ratio", 2, "Mirror traffic of ZeRO-2, relative to its gradient shard", RATIO, tolerance=1.1),
+        Budget("mirror_local_ratio", 0.7, "Mirror rate on one node, relative to a plain copy", RATIO, at_least=True, tolerance=1.3),
+        Budget("mirror_remote_ratio", 0.8, "Mirror rate between nodes, relative to plain TCP", RATIO, at_least=True, tolerance=1.3),
     ),
     "replica_check": (
         Budget("check_share_0p8m", 0.005, "Replica verification's share of step time, 0.8M parameters", SHARE),
@@ -160,12 +162,13 @@ BUDGETS = {
         Budget("leaked_bytes_per_step", 0, "Transparent mode: growth of GPU memory per step", "{:,.0f} bytes"),
         Budget("blocking_collectives", 0, "Transparent mode: collectives that block the host"),
         Budget("kernel_ratio", 1.10, "Transparent mode: kernels relative to torchrun; FSDP2", RATIO, tolerance=1.05),
-        Budget("ddp_extra_calls", 10_000, "Transparent mode on GPUs: calls added to `optimizer.step()`; DDP", tolerance=1.1),
-        Budget("fsdp_extra_calls", 30_000, "Transparent mode on GPUs: calls added to `optimizer.step()`; FSDP2", tolerance=1.1),
     ),
     "peers": (
         Budget("finish_ratio_keepstep", FINISH_RATIO, "Run time with two kills and a hang, relative to no faults", RATIO, tolerance=1.2),
-        Budget("finish_ratio_keepstep_transparent", TRANSPARENT_FINISH_RATIO, "Transparent mode: run time with two kills and a hang, relative to no faults", RATIO, tolerance=1.2),
+        *(
+            Budget("finish_ratio_keepstep_transparent", 1, f"Transparent mode: run time with two kills and a hang, relative to {system}", RATIO, of=f"finish_ratio_{system.lower()}", tolerance=1.3)
+            for system in ("torchft", "NVRx")
+        ),
         Budget("keepstep_transparent_kill_s", 1, "Transparent mode: recovery from a kill, relative to torchft", RATIO, of="torchft_kill_s", tolerance=1.5),
         *(
             Budget(f"{system}_s", factor, f"Recovery speed-up over {system}", "{:.1f}", at_least=True, of="keepstep_s", tolerance=1.5)

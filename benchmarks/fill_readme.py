@@ -17,12 +17,12 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-from benchmarks import budgets
+from benchmarks import budgets, peers_page
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 RESULTS = ROOT / "benchmarks" / "README.md"
-COMPARISON = ROOT / "benchmarks" / "comparison" / "comparison.md"
+COMPARISONS = (peers_page.PAGE, peers_page.LONG_PAGE)
 SUMMARY = ROOT / "docs" / "benchmarks.md"
 
 # For each benchmark: label -> format string over the benchmark's figures.
@@ -51,13 +51,12 @@ TABLES = {
         "Not in the ratio: share of a core for agent and controller, for torchrun": "{launcher_cores:.1%}, {torchrun_cores:.1%}",
     },
     "transparent": {
-        "Step time under torchrun (median)": "{step_s:.2f} s",
-        "Step time relative to torchrun": "{step_ratio:.3f}",
+        "CPU time at the commit point, relative to the script's: DDP, FSDP2, LoRA": "{commit_cpu_ddp:.2f}, {commit_cpu_fsdp:.2f}, {commit_cpu_lora:.2f}",
+        "CPU time of a drill, of a new worker's imports, and their ratio": "{drill_cpu_s:.1f} s, {imports_cpu_s:.1f} s, {drill_cpu_ratio:.2f}",
         "Snapshot per step, 50,000 rows (mean)": "{snapshot_ms:.1f} ms",
         "Snapshot per step, 500,000 rows (mean)": "{snapshot_10x_ms:.1f} ms",
         "Snapshot per step, 48 layers (mean)": "{snapshot_deep_ms:.1f} ms",
         "Snapshot per step, 10,000 kept loss tensors (mean)": "{snapshot_history_ms:.1f} ms",
-        "Short steps: time under torchrun, and Keepstep's relative to that": "{short_step_s:.3f} s, {short_step_ratio:.3f}",
         "Kill until the next new step, compiled FSDP2: Keepstep, torchrun, ratio": "{sharded_recovery_s:.1f} s, {sharded_restart_s:.1f} s, {sharded_recovery_ratio:.2f}",
         "Kill until the next new step: Keepstep, torchrun": "{recovery_s:.1f} s, {restart_s:.1f} s",
         "Recovery speed-up": "{recovery_speedup:.1f}",
@@ -69,6 +68,10 @@ TABLES = {
         "Step time relative to that: Keepstep; `dcp.async_save` at every step": "{step_ratio:.3f}; {async_save_ratio:.3f}",
         "Peak mirror memory, relative to the shard's state": "{mirror_memory_ratio:.2f} × {state_mb:.0f} MB",
         "Mirror traffic of ZeRO-2, relative to its gradient shard": "{zero_traffic_ratio:.2f}",
+        "Large shard: size": "{mirror_shard_gb:.1f} GB",
+        "Large shard on one node: rate, and relative to a plain copy": "{mirror_local_gb_per_s:.1f} GB/s, {mirror_local_ratio:.2f}",
+        "Large shard between nodes: rate, and relative to plain TCP": "{mirror_remote_gb_per_s:.1f} GB/s, {mirror_remote_ratio:.2f}",
+        "Large shard: step time if gradients leave during backward, relative to leaving at the barrier": "{early_send_ratio:.2f}",
         "Committed steps lost": "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
         "Jobs bit-identical to plain FSDP2": "{identical_runs:.0f} of {runs:.0f}",
     },
@@ -233,6 +236,14 @@ README_HEADER = (
     "| Measurement | Transparent mode (default) | Model-aware mode | torchrun, restarting from checkpoints |",
     "|---|---|---|---|",
 )
+# The manual's table of transparent mode by step time, from the figures of transparent.py.
+STEP_TIMES = {
+    "Small GPT": "{short_step_s:.2f} s | {short_step_ratio:.2f}×",
+    "Small GPT, 4 times the batch": "{medium_step_s:.2f} s | {medium_step_ratio:.2f}×",
+    "Small GPT, 16 times the batch": "{long_step_s:.2f} s | {long_step_ratio:.2f}×",
+    "Hugging Face Trainer, distilgpt2": "{step_s:.2f} s | {step_ratio:.2f}×",
+}
+STEP_TIMES_HEADER = ("| Job | Step under torchrun | Step under Keepstep |", "|---|---|---|")
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
 
@@ -320,10 +331,15 @@ def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
 
 
 def update_summary(text: str, results: dict[str, dict[str, Any]]) -> str:
-    """Update the headline figures, and copy the run times from the comparison's page."""
-    section = COMPARISON.read_text(encoding="utf-8").partition("## Run time")[2]
-    run_times = section.partition("![")[0].strip()  # the table and its notes, without the chart
-    return replace_block(update_readme(text, results), "comparison", run_times)
+    """Update the headline figures and the step times, and copy the run times from the comparisons' pages."""
+    for page in COMPARISONS:
+        section = page.read_text(encoding="utf-8").partition("## Run time")[2].partition("## ")[0]
+        run_times = section.partition("![")[0].strip()  # the table and its notes, without the chart
+        text = replace_block(text, page.stem, run_times)
+    if "transparent" in results:
+        rows = [row(label, template, results["transparent"]) for label, template in STEP_TIMES.items()]
+        text = replace_block(text, "step-times", "\n".join([*STEP_TIMES_HEADER, *rows]))
+    return update_readme(text, results)
 
 
 def main(folder: Path) -> None:

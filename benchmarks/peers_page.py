@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.budgets import FASTER, FINISH_RATIO, TRANSPARENT_FINISH_RATIO
+from benchmarks.budgets import FASTER, FINISH_RATIO
 from benchmarks.comparison.figures import WHOLE, Result, figures, finished, values
 from benchmarks.comparison.runs import RANKS, TIMEOUT_S, System
 from benchmarks.comparison.shape import BATCH, CONTEXT, LONG_BATCH
@@ -245,12 +245,6 @@ def targets(runs: Sequence[Result]) -> list[str]:
 def transparent_targets(found: Mapping[str, float]) -> list[str]:
     ratio, kill_s = found.get("finish_ratio_keepstep_transparent"), found.get("keepstep_transparent_kill_s")
     goals = [
-        (
-            f"finishes within {TRANSPARENT_FINISH_RATIO:.2f} × the plain run",
-            ratio,
-            TRANSPARENT_FINISH_RATIO,
-            "×",
-        ),
         *(
             (f"finishes ahead of {system}", ratio, found.get(f"finish_ratio_{system.lower()}"), "×")
             for system in ("torchft", "NVRx", "torchrun")

@@ -17,7 +17,7 @@ from benchmarks import budgets
 from keepstep.tools.local_job import stoppable
 
 ROOT = Path(__file__).resolve().parents[2]
-MEASURED_CODE = ("keepstep", "benchmarks")
+MEASURED_CODE = ("keepstep", "benchmarks/*.py")  # not the pages that benchmarks write
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ VERSIONS = {"commit": "abc1234", "processor": "Z80", "cores": "64", "torch": "2"
 
 def measured(benchmark: str) -> dict:
     """Return a result in which every figure is 777."""
-    templates = fill_readme.TABLES[benchmark].values()
+    templates = [*fill_readme.TABLES[benchmark].values(), *fill_readme.STEP_TIMES.values()]
     names = [name for text in templates for _, name, _, _ in string.Formatter().parse(text) if name]
     return {"figures": dict.fromkeys(names, 777.0), "versions": VERSIONS}
 
@@ -71,6 +71,20 @@ def test_manual_has_the_figures_of_the_readme_and_the_comparison() -> None:
     assert fill_readme.update_summary(summary, {}) == summary, "run benchmarks/fill_readme.py"
     for _, label, _ in fill_readme.HEADLINES:
         assert all(line in summary for line in README.splitlines() if line.startswith(f"| {label} |"))
+
+
+def test_manual_gives_the_default_modes_overhead_by_step_time() -> None:
+    summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
+    updated = fill_readme.update_summary(summary, {"transparent": ALL["transparent"]})
+    for label in fill_readme.STEP_TIMES:
+        assert f"| {label} |" in summary
+        assert f"| {label} | 777.00 s | 777.00× |" in updated
+
+
+@pytest.mark.parametrize("placeholder", ["not run", "not measured", "n/a"])
+def test_every_published_cell_has_a_figure(placeholder: str) -> None:
+    rows = [line for line in (README + RESULTS).splitlines() if line.startswith("|")]
+    assert [row for row in rows if placeholder in row] == []
 
 
 def test_rerun_replaces_its_published_values_and_misses(
