@@ -1,6 +1,6 @@
 """Take the README's screenshot of the dashboard: python -m tests.browser.screenshot docs/dashboard.png
 
-examples/gpt.py trains on a fabric of network namespaces, which needs root. One rank is killed. Then an uplink
+An unmodified script trains on a fabric of network namespaces, which needs root. One rank is killed. Then an uplink
 loses packets, and the health policy migrates a rank away from it. A second file name gets the dark scheme.
 """
 
@@ -23,7 +23,7 @@ from tests.integration.nodes import NETWORK
 from tests.support.cluster import Cluster
 from tests.support.fabric import Fabric, fabric
 
-SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "gpt.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "transparent" / "gpt.py"
 JOB = "tiny-gpt"
 HOSTS = ("node0", "node1", "node2", "head")  # two on each leaf; the controller runs on head
 PHASE_STEPS = 40
@@ -31,18 +31,19 @@ TIMEOUT_S = 240.0
 
 
 def train(job: Cluster) -> None:
-    """Wait for some steps and a hot spare."""
+    """Wait for some steps and a spare."""
     step = job.step_of(0) + PHASE_STEPS
-    echo(f"Training until step {step}, with a hot spare")
+    echo(f"Training until step {step}, with a spare")
     job.wait_until(
-        lambda: job.step_of(0) >= step and "hot" in job.spares(), TIMEOUT_S, "steps and a hot spare", poll_s=1
+        lambda: job.step_of(0) >= step and "warm" in job.spares(), TIMEOUT_S, "steps and a spare", poll_s=1
     )
 
 
 def disturb(network: Fabric, job: Cluster) -> None:
     """Kill rank 0, and make rank 1 leave a lossy link."""
     train(job)
-    os.kill(next(one["pid"] for one in job.status()["workers"] if one["rank"] == 0), signal.SIGKILL)
+    job.wait_until(lambda: job.status()["verification"]["verified"], TIMEOUT_S, "the drills", poll_s=1)
+    os.kill(next(row["pid"] for row in job.status()["workers"] if row["rank"] == 0), signal.SIGKILL)
     train(job)
     victim = job.node_of_rank(1)
     echo(f"Dropping packets of {victim.name} until rank 1 migrates")
@@ -74,7 +75,7 @@ def main(files: Sequence[Path]) -> None:
         topology = network.write_topology(Path(scratch) / "topology.txt")
         with Cluster(
             Path(scratch),
-            (str(SCRIPT), "--steps", "4000", "--symmetric"),
+            (str(SCRIPT), "--steps", "4000"),
             ranks_per_node=1,
             spares=1,
             options=("--job", JOB, "--net-monitor", "--net-topology", str(topology)),
