@@ -303,6 +303,7 @@ bench: venv
 	@failed=; for name in $(BENCHMARKS); do \
 	  CUDA_VENV="$(CUDA_VENV)" $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
 	done; \
+	$(RUN)/python benchmarks/peers.py --long-steps || failed="$$failed peers-long"; \
 	if [ -n "$$failed" ]; then echo "failed or regressed:$$failed" >&2; exit 1; fi
 
 record-release: venv

@@ -210,7 +210,7 @@ HEADLINES = (
     ),
     (
         "peers",
-        "Small GPT: step time without failures, relative to plain DDP",
+        "Small GPT: step time before the first fault, relative to plain DDP",
         "{step_ratio_keepstep_transparent:.2f}× | {step_ratio_keepstep:.2f}× | {step_ratio_torchrun:.2f}×",
     ),
     (

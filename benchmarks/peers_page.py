@@ -66,7 +66,7 @@ COLUMNS = """\
 | lost | Recovery time minus one step, which is useful work |
 | hang's share | Of the time lost to the kills and the hang together |
 | longer than plain | Also includes slower steps, checkpoints, the startup of replacements and drift in the machine's speed |
-| goodput | Share of the run time that the useful steps would take at the system's own step time |
+| goodput | Share of the run time that the useful steps would take at the system's own step time. Slow first steps inflate it, as in transparent mode. |
 | data | Share of the plain run's batches that were trained on |
 | recomputed | Finished steps that were repeated |
 | memory | Peak of all processes together, with shared pages counted once |
@@ -83,7 +83,7 @@ Batches are selected by step number, so no system needs sampler state. On averag
 Keepstep runs with its default flags. The other systems have much shorter timeouts than their defaults.
 
 - **Keepstep** runs as `keepstep run --nproc-per-node {RANKS} --spares 1`. In model-aware mode the spare is hot. Transparent mode runs
-  the plain script unchanged, and its spare is warm. Its first drill, and the new spare that either mode starts after each
+  the plain script unchanged, and its spare is warm. Its first two drills, and the new spare that either mode starts after each
   fault, share the cores with the ranks.
 - **torchrun** saves a checkpoint every {SAVE_EVERY} steps and polls for dead workers every 0.1 s. Its collectives time out after {TIMEOUT_S:.0f} s
   (default 30 minutes), which ends a hang. It then waits a fixed 30 s for the stopped process, which cannot act on SIGTERM.

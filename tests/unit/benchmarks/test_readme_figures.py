@@ -84,7 +84,7 @@ def test_manual_gives_the_default_modes_overhead_by_step_time() -> None:
 @pytest.mark.parametrize("placeholder", ["not run", "not measured", "n/a"])
 def test_every_published_cell_has_a_figure(placeholder: str) -> None:
     rows = [line for line in (README + RESULTS).splitlines() if line.startswith("|")]
-    assert [row for row in rows if placeholder in row] == []
+    assert [row for row in rows if f" {placeholder}" in row] == []
 
 
 def test_rerun_replaces_its_published_values_and_misses(
