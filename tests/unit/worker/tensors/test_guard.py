@@ -5,6 +5,7 @@ import random
 import sys
 import threading
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -22,7 +23,8 @@ class Marked(torch.Tensor):
 
 
 def distributed(local, placement=None):
-    mesh = DeviceMesh("cpu", [0], _init_backend=False, _rank=0)
+    with mock.patch("torch.distributed.device_mesh.get_rank", return_value=0):  # there is no process group
+        mesh = DeviceMesh("cpu", [0], _init_backend=False)
     meta = TensorMeta(local.shape, local.stride(), local.dtype)
     return DTensor(local, DTensorSpec(mesh, (placement or Shard(0),), meta), requires_grad=False)
 
