@@ -41,7 +41,8 @@ class LibraryInventory:
     """Watches library state.
 
     An object belongs to the first variable that leads to it. `sys.modules` is ordered by the end of each import, so
-    that is normally a variable of the module that created the object.
+    that is normally a variable of the module that created the object. A function belongs to its own variable, because
+    a snapshot holds its state only if that variable is adopted.
 
     Attributes:
         too_large: The variables that lead to a container or an array whose contents are not watched.
@@ -62,6 +63,7 @@ class LibraryInventory:
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
         self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
+        self._postponed: list[tuple[Variable, object]] = []  # functions found before their own variables
         self._group: list[object] = []
         self._group_variables: list[Variable] = []
         self._group_references = 0
@@ -99,7 +101,7 @@ class LibraryInventory:
                 self._exclude(variables.copy().values())
             elif not self._covers(module):
                 self._add_namespace(Namespace(name, "", variables))
-        self._close_group()
+        self._finish_adding()
 
     def index(self) -> None:
         """Prepare `compare_written`, if watches have come or gone. Call right after it, before the script continues."""
@@ -130,7 +132,7 @@ class LibraryInventory:
             for change in self.compare(watch):
                 for referent in gc.get_referents(change.obj):
                     self._add_objects(change.variable, referent)
-        self._close_group()
+        self._finish_adding()
 
     def _exclude(self, values: Iterable[object]) -> None:
         """Keep exempt state out, also where another module has imported it."""
@@ -189,6 +191,12 @@ class LibraryInventory:
         if self._group_references >= GROUP_REFERENCES:
             self._close_group()
 
+    def _finish_adding(self) -> None:
+        """Watch the functions that their own variables have not taken, and the objects of the last group."""
+        while self._postponed:
+            self._add_objects(*self._postponed.pop())
+        self._close_group()
+
     def _close_group(self) -> None:
         if self._group:
             self.watches.append(ObjectGroup(self._group, self._group_variables))
@@ -227,6 +235,9 @@ class LibraryInventory:
             if kind is mutable and covers(obj):
                 if variable is not None:
                     self._covered[id(obj)] = variable, obj
+                continue
+            if kind is function and obj is not start and variable is not None and _has_own_variable(obj):
+                self._postponed.append((variable, obj))
                 continue
             seen[id(obj)] = obj
             if len(seen) > MAX_OBJECTS:
@@ -321,7 +332,7 @@ class LibraryInventory:
         """Watch the objects that a change has brought in."""
         for obj in change.new:
             self._add_objects(change.variable, obj)
-        self._close_group()
+        self._finish_adding()
 
     def watch_released(self) -> None:
         """Watch the objects that a snapshot held when they were last seen, and no longer does."""
@@ -331,7 +342,7 @@ class LibraryInventory:
             variable, obj = self._covered.pop(key)
             if self.leads_to(variable, obj):
                 self._add_objects(variable, obj)
-        self._close_group()
+        self._finish_adding()
 
     def leads_to(self, variable: Variable, obj: object) -> bool:
         """Return whether `obj` is outside the snapshot and still reachable from `variable`."""
@@ -361,6 +372,11 @@ def _resolve(module: str, name: str) -> object:
 
 def _is_importable(cls: Any) -> bool:
     return _resolve(*class_location(cls)) is cls
+
+
+def _has_own_variable(function: types.FunctionType) -> bool:
+    module = function.__module__
+    return type(module) is str and _resolve(module, function.__qualname__) is function
 
 
 def _is_import(namespace: Namespace, old: object, new: object) -> bool:

@@ -7,7 +7,7 @@ import types
 import pytest
 import torch
 
-from keepstep.transparent.census import inventory, service
+from keepstep.transparent.census import exemptions, inventory, service
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.snapshot import Heap
@@ -137,6 +137,32 @@ def test_class_attribute_is_adopted_under_the_module_that_defines_it(rank):
     library.Outer.Inner.calls += 1
     rank.commit()
     assert rank.heap.adopted == {("library", "Outer.Inner.calls")}
+
+
+@pytest.mark.parametrize("kind", ["function attribute", "default argument"])
+@pytest.mark.parametrize("registry", ["{'function': state}", "functools.cache(lambda f=state: [f])"])
+def test_function_is_adopted_under_its_own_name_though_an_earlier_module_lists_it(rank, kind, registry):
+    """`torch.load` caches a list of allowed functions, and `dcp.save` later fills an attribute of one."""
+    source, change = STATEFUL[kind]
+    earlier = rank.install("", name="earlier")
+    library = rank.install(f"import functools\n{source}")
+    earlier.registry = eval(registry, vars(library))
+    rank.commit()
+    exec(change, vars(library))
+    rank.commit(2)
+    assert rank.heap.adopted == {("library", "state")}
+    assert rank.reports == [(True, "")]
+
+
+def test_listed_function_is_watched_even_if_its_own_variable_is_not(rank, monkeypatch):
+    monkeypatch.setitem(exemptions.NAMES, "library.state", "exempt in this test")
+    earlier = rank.install("", name="earlier")
+    library = rank.install("def state(): pass\nstate.calls = 0")
+    earlier.registry = [library.state]
+    rank.commit()
+    library.state.calls = 1
+    rank.commit()
+    assert rank.heap.adopted == {("earlier", "registry")}
 
 
 HARMLESS = {
