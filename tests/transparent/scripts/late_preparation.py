@@ -14,7 +14,7 @@ optimizer = torch.optim.Adam(model.parameters())
 get_optimizer_state_dict(model, optimizer)
 order = Path("order.txt")
 if dist.get_rank() == 0 and not order.exists():
-    order.write_text("3141592653")
+    order.write_text("31415926535897932384")
     time.sleep(0.02)  # the timestamps of files are coarse
 dist.barrier()
 assert order.exists()
