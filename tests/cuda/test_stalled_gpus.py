@@ -54,6 +54,19 @@ def test_group_timeout_starts_a_recovery(stub):
     assert "timeout of 6 s has passed" in incidents[1]["reason"]
 
 
+@pytest.mark.parametrize(
+    ("mode", "options", "variables"),
+    [("transparent", (), SHORT_TIMEOUT), ("model-aware", ("--hang-timeout", "6"), {})],
+    ids=["group timeout", "hang timeout"],
+)
+def test_host_that_sleeps_behind_a_stuck_peer_is_not_blamed(stub, mode, options, variables):
+    """The host of the stuck GPU runs ahead, so the healthy rank is the one that has entered fewer collectives."""
+    incidents = recover(
+        stub, mode, "fsdp", "stuck_kernel:1:8", options=options, TEST_HOST_SLEEPS="1", **variables
+    )
+    assert victims_of(incidents) == [[(1, "hardware")]]
+
+
 def test_group_timeout_that_recurs_ends_the_job(stub):
     job = stub.run(
         [SCRIPT, "transparent", "fsdp"],

@@ -231,7 +231,8 @@ def sample_worker(worker: WorkerProcess, others_wait: bool, children_s: Mapping[
         phase=phase_name(segment),
         phase_age_s=(time.monotonic_ns() - segment.phase_since_ns) / 1e9,
         # A rank at a breakpoint does not hang. The console says that it waits for input.
-        others_wait=others_wait and not worker.waits_for_input(),
+        # The host of a stuck GPU keeps enqueuing collectives, so a rank that waits for that GPU can seem to be behind.
+        others_wait=others_wait and not worker.waits_for_other_gpus() and not worker.waits_for_input(),
         children_cpu_s=children_s.get(pid),
         violation=why_invalid(segment),
     )

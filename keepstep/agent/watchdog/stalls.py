@@ -22,7 +22,6 @@ from keepstep.wire.shared_memory import Phase, WaitsFor
 
 STACKS_WAIT_S = 3.0
 PROBE_WAIT_S = 2.0
-LATE_HEARTBEAT_S = 3.0
 # The fields of `RanksStalled`.
 _WAIT_FIELDS = {
     WaitsFor.PEERS: "on_host_s",
@@ -97,8 +96,7 @@ class StallRequests:
 
     def _describe_waits(self, workers: Collection[WorkerProcess]) -> list[dict[str, Any]]:
         """Return each stalled `worker`, with its `field` of `RanksStalled` and the `seconds`."""
-        late_ns = time.monotonic_ns() - 1e9 * LATE_HEARTBEAT_S
-        silent = [worker for worker in workers if 0 < worker.segment.heartbeat_ns < late_ns]
+        silent = [worker for worker in workers if worker.is_heartbeat_late()]
         waits: list[dict[str, Any]] = [
             {"worker": number, "field": "holding_gil_s", "seconds": blocked_s}
             for number, blocked_s in self._interpreters.step(_sample_interpreters(silent)).items()

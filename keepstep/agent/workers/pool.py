@@ -41,12 +41,13 @@ from keepstep.wire.chunks import chunk_directory
 from keepstep.wire.flight_recorder import flight_recorder_path
 from keepstep.wire.forking import WaitingChild
 from keepstep.wire.messages import JobSpec
-from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, WorkerSegment
+from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, WaitsFor, WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
 # A replacement that is this many steps ahead has its own records for every step that may be needed.
 _SUPERSEDED_STEPS = 2
 _KEPT_GENERATIONS = 2
+_LATE_HEARTBEAT_S = 3.0
 _SERVER_LOG = "fork-server.log"
 
 log = logging.getLogger(__name__)
@@ -136,6 +137,14 @@ class WorkerProcess:
     def waits_for_input(self) -> bool:
         """Return whether the script is blocked on the launcher's input, as at a breakpoint."""
         return self.alive and procfs.is_reading_input(self.pid)
+
+    def is_heartbeat_late(self) -> bool:
+        """Return whether the thread that publishes the rank's wait has not run lately, as when the GIL is held."""
+        return 0 < self.segment.heartbeat_ns < time.monotonic_ns() - 1e9 * _LATE_HEARTBEAT_S
+
+    def waits_for_other_gpus(self) -> bool:
+        """Return whether the rank's GPU is known to be in a collective."""
+        return self.segment.wait.waits_for is WaitsFor.COLLECTIVE and not self.is_heartbeat_late()
 
     @property
     def status(self) -> int | None:

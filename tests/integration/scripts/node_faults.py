@@ -125,6 +125,10 @@ def train_step(step, batch):
     if "TEST_LAUNCHES_HOLD_GIL" in os.environ:
         dist.all_reduce(torch.zeros(1, device=DEVICE))
         control.fill_launch_queue(holding_gil=True)
+    if "TEST_HOST_SLEEPS" in os.environ:
+        dist.all_reduce(torch.zeros(1, device=DEVICE))
+        while dist.get_rank() == 0 and not torch.cuda.current_stream().query():
+            time.sleep(0.25)
     loss = model(batch).square().mean()
     loss.backward()
     if MODE != "transparent":

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+import time
 from unittest.mock import Mock
 
 import pytest
 
-from keepstep.agent.watchdog.sampler import FIRST_STEPS, POLL_INTERVAL_S, ReportPacer, Sampler, children_cpu_s
+from keepstep.agent.watchdog.sampler import (
+    FIRST_STEPS,
+    POLL_INTERVAL_S,
+    ReportPacer,
+    Sampler,
+    children_cpu_s,
+    sample_worker,
+)
+from keepstep.agent.workers.pool import WorkerProcess
+from keepstep.wire.shared_memory import RankWait, WaitsFor, WorkerSegment
 from tests.support.waiting import wait_until
 
 
@@ -44,6 +55,25 @@ def test_timing_interval_scales_with_the_progress_interval_up_to_a_minute(
     vitals = Sampler(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
     vitals.set_progress_interval(progress_s)
     assert vitals._timings.interval_s == interval_s
+
+
+@pytest.mark.parametrize(
+    ("waits_for", "heartbeat_age_s", "can_hang"),
+    [
+        (WaitsFor.COLLECTIVE, 0, False),
+        (WaitsFor.COLLECTIVE, 10, True),
+        (WaitsFor.KERNEL, 0, True),
+        (WaitsFor.NOTHING, 0, True),
+    ],
+)
+def test_only_a_recent_wait_for_other_gpus_excuses_inactivity(tmp_path, waits_for, heartbeat_age_s, can_hang):
+    with WorkerSegment.create(str(tmp_path / "segment"), worker=0) as segment:
+        segment.wait = RankWait(waits_for)
+        segment.heartbeat_ns = time.monotonic_ns() - heartbeat_age_s * 10**9
+        worker = WorkerProcess(
+            number=0, slot=0, segment=segment, stacks=tmp_path, process=Mock(pid=os.getpid())
+        )
+        assert sample_worker(worker, others_wait=True, children_s={}).others_wait is can_hang
 
 
 BURN = "import time\nwhile time.process_time() < 0.3: pass"
