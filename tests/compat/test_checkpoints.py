@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import json
 import platform
+import re
 import shutil
 import sys
 from importlib import metadata
@@ -20,7 +21,7 @@ from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, Untruste
 from keepstep.transparent.launch import Invocation
 from tests.compat import checkpoints
 from tests.compat.interface import cli, unpack
-from tests.compat.record import releases
+from tests.compat.record import ROOT, releases
 from tests.support.needs import needs
 
 SAVED_STEP, KILLED_STEP = 70, 84
@@ -85,3 +86,28 @@ def test_newer_snapshot_format_asks_for_an_upgrade(stored_header: tuple[bytes, b
     signed = blob[32:35] + bytes([headers.FORMAT + 1]) + b"unknown to this release"
     with pytest.raises(UntrustedError, match=f"format {headers.FORMAT + 1}.*upgrade Keepstep"):
         headers.authenticate(hmac.digest(key, signed, "sha256") + signed, key)
+
+
+def documented_format(section: str = "") -> int:
+    """Return the snapshot format that the changelog states in a section, or else for an earlier release."""
+    _, _, text = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {section}")
+    stated = re.search(r"snapshot\s+format\s+(\d+)", text)
+    return int(stated[1]) if stated else 1
+
+
+@pytest.mark.parametrize("release", [releases()[-1].name], indirect=True)
+def test_new_headers_have_the_documented_format(stored_header: tuple[bytes, bytes]) -> None:
+    blob, key = stored_header
+    assert headers.sign(headers.authenticate(blob, key), key)[35] == documented_format()
+
+
+@pytest.mark.parametrize(
+    ("release", "version"),
+    [(folder.name, folder.name[1:].replace("_", ".")) for folder in releases()[1:]],
+    indirect=["release"],
+)
+def test_released_headers_have_the_documented_format(
+    stored_header: tuple[bytes, bytes], version: str
+) -> None:
+    blob, _ = stored_header
+    assert blob[35] == documented_format(version)

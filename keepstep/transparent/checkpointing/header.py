@@ -16,7 +16,8 @@ from keepstep.transparent.checkpointing.signing import UntrustedError
 HEADER, RECORD, VALUES = "header", "record", "values"  # names of blobs
 # The version of the header, the record and the pages of a snapshot. Raise it once in each release that writes
 # something that the previous release cannot read. Earlier formats stay readable: see tests/compat.
-FORMAT = 2
+# Release 0.4.0 wrote 2 although 0.3.0 cannot read its pages, so a reader must not tell those two apart by this number.
+FORMAT = 3
 
 _SIGNATURE_BYTES = 32
 _MAGIC = b"KSC"
