@@ -15,7 +15,7 @@ from typing import Any, cast
 import torch
 from torch.optim import Optimizer
 
-from keepstep.transparent import loaders, sandbox
+from keepstep.transparent import clocks, loaders, sandbox
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.external import service as external_resources
@@ -142,7 +142,12 @@ class ScriptState:
             self._sites.add(site)
             self.heap.mark_established()
         state = CommitState(
-            step=step, site=site, heap=snapshot.pages, tensors=pages, groups=self.collectives.state()
+            step=step,
+            site=site,
+            heap=snapshot.pages,
+            tensors=pages,
+            groups=self.collectives.state(),
+            clocks=clocks.read(),
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
         return Captured(state, snapshot.native, problems)
@@ -161,7 +166,7 @@ class ScriptState:
         external_resources.before_restore()
         self.tensors.restore.begin_restore(state.tensors, point.optimizer, final=final)
         try:
-            extra, inexact_reason = self.heap.restore(image, point.stack()), ""
+            extra, inexact_reason = self.heap.restore(image, point.stack(), state.clocks), ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
             extra, inexact_reason = error.extra, str(error)
         loss, resources, *optimizer_traits = cast(tuple[Any, ...], extra)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, chain, pairwise
 from typing import Any, cast
 
+from keepstep.transparent.clocks import ClockReading
 from keepstep.transparent.problems import RestoreError
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
 from keepstep.worker.backup.chunks import ChunkFiles
@@ -40,6 +41,7 @@ class CommitState:
     heap: tuple[bytes, ...]
     tensors: tuple[bytes, ...]
     groups: bytes
+    clocks: ClockReading | None = None  # releases up to 0.4.0 stored none
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,17 +264,19 @@ def _pack_state(state: CommitState, pages: _PageTable) -> list[Any]:
         pages.add_all(state.heap),
         pages.add_all(state.tensors),
         pages.add(state.groups),
+        *(state.clocks or ()),
     ]
 
 
 def _unpack_state(packed: Sequence[Any], pages: dict[int, bytes]) -> CommitState:
-    step, site, heap, tensors, groups = packed
+    step, site, heap, tensors, groups, *clocks = packed
     return CommitState(
         step=step,
         site=site,
         heap=tuple(pages[number] for number in heap),
         tensors=tuple(pages[number] for number in tensors),
         groups=pages[groups],
+        clocks=ClockReading(*clocks) if clocks else None,
     )
 
 

@@ -6,7 +6,7 @@ objects that no snapshot can hold, the warm-up restores a waypoint and runs the 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.transparent import compiler_loading, sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
@@ -93,7 +93,8 @@ class WarmUp:
         restored = None
         if start.step != self._step:
             sandbox.reveal()  # a later phase may read what an earlier one has written
-            restored = self.restore(point, start, final=False)
+            # The waypoint may be from an earlier job, and the time between the jobs must not count.
+            restored = self.restore(point, replace(start, clocks=record.state.clocks), final=False)
         self._script.collectives.load_results(waypoint.results)
         return restored
 

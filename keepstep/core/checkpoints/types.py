@@ -33,7 +33,11 @@ class CheckpointSpec:
 
     def applies_changes_to(self, name: str) -> bool:
         """Whether new settings replace those in a checkpoint. A rollback to one of this launch changes nothing."""
-        return self.apply_changes and f"-{self.run}-g" not in name
+        return self.apply_changes and not self.is_from_this_launch(name)
+
+    def is_from_this_launch(self, name: str) -> bool:
+        """Whether this launch has saved the checkpoint `name`."""
+        return f"-{self.run}-g" in name
 
     def name(self, step: int, generation: int, *, emergency_save: bool = False) -> str:
         """Return the name of a checkpoint's directory. Every rank derives the same one."""

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from pathlib import PurePath
 from typing import Any
 
+from keepstep.transparent import clocks
 from keepstep.transparent.changes.positions import ITERABLE, POSITIONS
 from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.report import (
@@ -482,5 +483,5 @@ def _is_unlisted(child: Any, node: HeapNode | None) -> bool:
 
 def _is_clock_reading(value: Any) -> bool:
     """Return whether the new run's setup seems to have read `value` from a clock."""
-    clocks = (time.time(), time.monotonic())
-    return type(value) is float and any(0 <= now - value < min(_MAX_SETUP_S, now / 2) for now in clocks)
+    times_s = (time.time(), clocks.read().monotonic_ns / 1e9)
+    return type(value) is float and any(0 <= now - value < min(_MAX_SETUP_S, now / 2) for now in times_s)

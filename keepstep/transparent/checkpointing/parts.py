@@ -53,7 +53,7 @@ class StagedRank:
             identity=self.identity,
             history=self.record.route.files.decode(),
             doubts=list(self.doubts),
-            contents=dict(self.contents),
+            contents={**self.contents, headers.CLOCKS: self.record.state.clocks},
             digests={name: headers.digest_of(blob) for name, blob in blobs.items()},
         )
         blobs[headers.HEADER] = headers.sign(header, key)

@@ -15,7 +15,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
-from keepstep.transparent import launch, loaders, sandbox
+from keepstep.transparent import clocks, launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.changes import broadcast_paths
 from keepstep.transparent.changes.adaptation import RecordAdaptation
@@ -85,7 +85,9 @@ class Resumption:
         self._mirror: MirrorSource | None = None
         self._inexact_reasons = list(stored.header.doubts)
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
-        self._record = CommitRecord(record.state, dataclasses.replace(record.route, files=stored.history))
+        # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
+        state = dataclasses.replace(record.state, clocks=clocks.read())
+        self._record = CommitRecord(state, dataclasses.replace(record.route, files=stored.history))
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}
         self._old_settings = contextlib.ExitStack()
         self._new_directories: list[str] = []

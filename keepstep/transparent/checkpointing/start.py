@@ -23,7 +23,7 @@ from keepstep.core.events import CheckpointRejected
 from keepstep.core.types import Generation, OwnSavesSince
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_STRANDED
-from keepstep.transparent import launch, sandbox
+from keepstep.transparent import clocks, launch, sandbox
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.changed_inputs import InputComparison
@@ -92,6 +92,9 @@ def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
         abandon(identity.explain(changes))
     if generation.own_saves_since is not None:
         own_check = _own_check(spec, header, generation.own_saves_since)
+    # This precedes the setup, because a resume with changes keeps the times that the setup reads.
+    if reading := header.contents.get(headers.CLOCKS):
+        clocks.continue_from(clocks.ClockReading(*reading), counts_pause=spec.is_from_this_launch(name))
     launch.begin_warm_up()
     try:
         sandbox.enter()

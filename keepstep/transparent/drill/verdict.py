@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from keepstep.transparent import clocks
 from keepstep.transparent.census.exemptions import NAMES
 from keepstep.transparent.drill.observable import VALUES
 from keepstep.transparent.snapshot import Difference
@@ -89,9 +90,9 @@ def _autograd_counters() -> list[int]:
 
 
 def _readings() -> list[int]:
-    clocks_ns = (time.time_ns(), time.monotonic_ns())
-    clocks = [now_ns // unit for now_ns in clocks_ns for unit in (1, 10**3, 10**6)] + [clocks_ns[0] // 10**9]
-    return [*_autograd_counters(), os.getpid(), threading.get_ident(), *clocks]
+    clocks_ns = (time.time_ns(), clocks.read().monotonic_ns)
+    times = [now_ns // unit for now_ns in clocks_ns for unit in (1, 10**3, 10**6)] + [clocks_ns[0] // 10**9]
+    return [*_autograd_counters(), os.getpid(), threading.get_ident(), *times]
 
 
 def matters(

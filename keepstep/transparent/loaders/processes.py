@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
+from keepstep.transparent import clocks
 from keepstep.transparent.loaders.worker import run_worker
 from keepstep.transparent.snapshot.rules import declaring_functions
 from keepstep.worker.process.loader_processes import stop_workers
@@ -41,7 +42,8 @@ class Processes:
         requests.cancel_join_thread()
         queues = (requests, self._results, self._done)
         worker = self._context.Process(
-            target=run_worker, args=(loop, arguments, number, queues, progress, declaring_functions)
+            target=run_worker,
+            args=(loop, arguments, number, queues, progress, declaring_functions, clocks.offsets()),
         )
         worker.daemon = True
         worker.start()

@@ -12,6 +12,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
+from keepstep.transparent import clocks
 from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
@@ -57,9 +58,11 @@ def run_worker(
     queues: Any,
     progress: Any,
     declaring_functions: Sequence[Callable[[], None]],
+    clock_offsets_ns: Mapping[int, int],
 ) -> None:
     """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
     scope.in_worker = True
+    clocks.set_offsets(clock_offsets_ns)
     for declare in declaring_functions:
         declare()
     requests, results, done = queues

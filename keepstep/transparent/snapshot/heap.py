@@ -15,7 +15,7 @@ from types import FrameType, FunctionType
 from typing import Any
 
 from keepstep.core.replicas.comparison import list_names
-from keepstep.transparent import cpython
+from keepstep.transparent import clocks, cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
@@ -378,8 +378,14 @@ class Heap:
             return ["the script is at another call of optimizer.step()"]
         return self._matching(image).obstacles(adopted=False)
 
-    def restore(self, image: Image, stack: Sequence[FrameType]) -> object:
+    def restore(
+        self, image: Image, stack: Sequence[FrameType], reading: clocks.ClockReading | None = None
+    ) -> object:
         """Take on `image` at a commit point with the same site, and return its `extra`.
+
+        Args:
+            reading: The clocks that the times in `image` refer to. They change while the script's threads are held,
+                so that none compares a time of one process with a clock of the other.
 
         Raises:
             InexactRestoreError: If the result differs from `image`. The script can still continue.
@@ -387,6 +393,7 @@ class Heap:
         """
         try:
             with collector_paused(), self._threads.held(image.table[image.header.root].meta):
+                clocks.continue_from(reading)
                 return self._restore(image, self._stack.script_frames(stack))
         except RestoreError:
             raise

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from keepstep.transparent.clocks import ClockReading
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute, Waypoint
 
@@ -17,6 +18,7 @@ LARGE = random.Random(0).randbytes(2_500_000)
 def make_record(changing=b"step 7"):
     first = CommitState(step=2, site="a/0", heap=(LARGE, b"step 2"), tensors=(), groups=b"")
     state = CommitState(step=7, site="b/1", heap=(LARGE, changing), tensors=(LARGE[:70_000],), groups=b"{}")
+    state = dataclasses.replace(state, clocks=ClockReading(1, 2, 3, 4))
     route = WarmupRoute(
         setup_results=b"setup",
         files=b"files",
