@@ -14,6 +14,7 @@ from typing import Any
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.workers import cleanup, state_file
+from keepstep.agent.workers.kept_directory import link_removed_files
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.state_file import SavedAgentState, StateFile
@@ -54,6 +55,9 @@ class Adoption:
         cleanup.own(saved.segment_dir)
         cleanup.remake_socket_dir(saved.socket.parent)
         self._announcements.load(saved.announcements)
+        link_removed_files(
+            saved.segment_dir, [worker.python_pid or worker.pid for worker in saved.workers if worker.alive]
+        )
         self._workers.adopt(saved.workers, saved.segment_dir)
         living = {worker.number: worker.process.pid for worker in self._workers.living()}
         # Kill a dead rank's DataLoader workers, which hold its sockets open, and workers that were never
@@ -86,6 +90,13 @@ class Adoption:
             describe=self._describe,
         )
         self._state_file.write_now()
+
+    def restored(self, segment_dir: Path) -> None:
+        """Lock the directory and save the state again after a cleanup. Raises OSError."""
+        if (lock := state_file.lock(segment_dir)) is not None:  # otherwise the locked directory has remained
+            self.close()
+            self._lock = lock
+        self.save(immediately=True)
 
     def save(self, *, immediately: bool = False) -> None:
         """Save the state after a change, immediately if `immediately` is set."""

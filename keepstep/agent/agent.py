@@ -24,6 +24,7 @@ from keepstep.agent.control.failover import RaftFollower
 from keepstep.agent.control.outbox import ResendBuffer
 from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
 from keepstep.agent.draining import NodeDrainer
+from keepstep.agent.file_keeper import FileKeeper
 from keepstep.agent.health import HealthFilter, watch_health
 from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.metrics import create_metrics_listener
@@ -66,6 +67,8 @@ CANNOT_RUN_STATUS = 127  # same status as a shell
 SOCKET_NAME = "agent.sock"
 FLUSH_TIMEOUT_S = 2.0
 DUMP_TIMEOUT_S = 2.0
+# After these, a spare or its drill uses the agent's directories.
+_NEED_FILES = (Announce, AnnounceChange, act.Prepare, act.StartDrill)
 
 
 def _signal_by_name(name: str) -> signal.Signals:
@@ -129,6 +132,7 @@ class Agent:
             on_hello=self._on_hello,
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
+        self._files = FileKeeper(config.node, self._dirs, self._workers, self._adoption, self._report)
         self._backfill = BackfillRunner(run_dir, self._controller.send)
         self._checkpoints = CheckpointService(config.node, self._controller.send, self._notify)
         self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
@@ -174,10 +178,7 @@ class Agent:
         try:
             self._adopt_previous()
             cleanup.remove_stale()
-            self._config.run_dir.mkdir(parents=True, exist_ok=True)
-            path = self._dirs.make_sockets() / SOCKET_NAME
-            self._socket = WorkerSocket(path, self._config.token, self._worker_service, self._store)
-            await self._socket.open()
+            socket = await self._open_socket()
             await self._peers.open(self._controller.send)
             self._adoption.save(immediately=True)  # save the peer address
             self._detached = False
@@ -191,6 +192,7 @@ class Agent:
                     self._peers.mirrors.store.usage,
                 ).run(),
                 self._sampler.run(),
+                self._files.run(socket),
                 self._diagnostics.log_indexer.run(),
                 watch_health(self._config.health, self._health_filter.submit),
                 self._controller.fail_after_outage(self._config.max_outage_s),
@@ -201,6 +203,16 @@ class Agent:
         finally:
             await self._leave()
         self._tasks.raise_failure()
+
+    async def _open_socket(self) -> WorkerSocket:
+        try:
+            self._config.run_dir.mkdir(parents=True, exist_ok=True)
+            path = self._dirs.make_sockets() / SOCKET_NAME
+            self._socket = WorkerSocket(path, self._config.token, self._worker_service, self._store)
+            await self._socket.open()
+        except OSError as error:
+            raise UsageError(f"the agent of {self._config.node} cannot start: {error}") from None
+        return self._socket
 
     def detach(self) -> None:
         """Exit and leave the workers training for the next agent to adopt, as in an upgrade."""
@@ -231,6 +243,7 @@ class Agent:
         config, segments, sockets = self._config, self._dirs.segments, self._dirs.sockets
         assert segments is not None and sockets is not None
         self._adoption.begin(spec, segments, sockets / SOCKET_NAME)
+        self._dirs.keep_segments(lambda: [path.name for worker in self._workers for path in worker.files])
         self._spec = self._worker_service.spec = spec
         self._sampler.set_hang_timeout(spec.hang_timeout_s)
         self._health_filter.judged_above = spec.judged_above
@@ -292,6 +305,7 @@ class Agent:
         """Join the job described in the controller's first message."""
         config = self._config
         spec = config.apply_overrides(spec)
+        self._files.restore()
         try:
             self._dirs.make_segments(spec.job, config.node)
             self._begin(spec)
@@ -301,6 +315,8 @@ class Agent:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
     def _execute(self, action: Any) -> None:
+        if isinstance(action, _NEED_FILES):
+            self._files.restore()
         match action:
             case StartWorker():
                 if action.node == self._config.node:
@@ -365,6 +381,9 @@ class Agent:
         self, action: StartWorker, spec: JobSpec, segments: Path, socket: Path, child: WaitingChild | None
     ) -> None:
         if self._stopping:
+            return
+        if not self._files.restore():
+            self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
             return
         try:
             worker = self._workers.start(
@@ -510,6 +529,7 @@ class Agent:
         await self._checkpoints.close()
         self._suspects.close()
         await self._tasks.cancel()
+        self._dirs.stop_restoring()
         await self._peers.close()
         if self._config.prober is not None:
             await self._config.prober.close()

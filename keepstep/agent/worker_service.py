@@ -71,6 +71,12 @@ class WorkerService:
             return f"worker {hello.worker} is already connected"
         return None
 
+    def segment_descriptor(self, path: str) -> int | None:
+        """Return the descriptor of the segment that was created at `path`, if its worker is still known."""
+        return next(
+            (worker.segment.fileno() for worker in self._workers if worker.segment.path == path), None
+        )
+
     def connected(self, link: WorkerConnection) -> None:
         """Send Welcome, followed by the messages that the worker missed."""
         worker, spec = self._workers.get(link.worker), self.spec

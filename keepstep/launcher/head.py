@@ -348,8 +348,11 @@ class _Job:
         except Exception as error:
             logging.getLogger("keepstep").debug("the agent failed", exc_info=True)
             reason = f"the agent failed: {error or type(error).__name__}"
+            has_joined = self._embedded_agent is not None and self._embedded_agent.joined
             if isinstance(error, UsageError) and self._resumed is None:  # training has not started
                 self.controller.request_stop(hard=True, refusal=str(error))
+            elif not has_joined and self._resumed is None:  # the job would wait for this node in vain
+                self.controller.request_stop(hard=True, refusal=reason)
             else:
                 self.terminal.log_line(reason, "error")
         finally:

@@ -18,7 +18,7 @@ from typing import Any, cast
 from keepstep.transparent.clocks import ClockReading
 from keepstep.transparent.problems import RestoreError
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
-from keepstep.worker.backup.chunks import ChunkFiles
+from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.session.session import Session
 
 _MAGIC = b"KST1"
@@ -291,7 +291,7 @@ class RecordStore:
     def __init__(self, session: Session, codec: RecordCodec) -> None:
         self._session = session
         self._codec = codec
-        self._files = ChunkFiles(session.segment)
+        self._chunk_writer = ChunkWriter(session.segment)
         self._committed: tuple[int, str, list[Chunk]] | None = None
         self._latest: tuple[int, str, list[Chunk]] | None = None
         self._journal: list[tuple[bytes, list[Chunk]]] = []  # the pages that follow the committed record
@@ -350,16 +350,16 @@ class RecordStore:
         written, self._written = self._written, set()  # a failure removes all chunks
         new, size_bytes = set(chunks) - written, sum([len(chunk.data) for chunk in chunks])
         try:
-            self._files.add(new)
+            self._chunk_writer.add(new)
             session.segment.write_record("gate", step, lineage, index)
         except OSError:
-            self._files.prune()
+            self._chunk_writer.prune()
             raise
         self._written = set(chunks)
         # Pruning reads every index, so it waits while a large record hardly changes.
         self._unpruned_bytes += sum(max(len(chunk.data), _SMALL_PAGE_BYTES) for chunk in new)
         if prune and self._unpruned_bytes >= _UNPRUNED_SHARE * size_bytes:
-            self._files.prune()
+            self._chunk_writer.prune()
             self._unpruned_bytes = 0
         session.backup.send("gate", step, lineage, index)
         session.segment.count_record(size_bytes)

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
-from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
+from keepstep.exit_codes import EXIT_RANK_READ, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
@@ -69,8 +69,10 @@ class _Spare:
         needs_reordering = self._ran_ahead and not rank_environment.local_rank_is_virtual()
         if needs_reordering and local_rank.device_order_is_fixed():
             self._give_up_running_ahead("initialized a GPU driver")
+        self._exit_if_damaged()
         self._preparation.begin()
-        rank = self._waiter.wait(self._preparation.poll)
+        rank = self._waiter.wait(self._while_idle)
+        self._exit_if_damaged()
         guard.lift()
         if self._waiter.migrating:
             sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
@@ -79,6 +81,16 @@ class _Spare:
             os.environ.pop(NVML_CHECK, None)
         sandbox.wake(rank)
         return rank
+
+    def _while_idle(self) -> None:
+        self._exit_if_damaged()
+        self._preparation.poll()
+
+    def _exit_if_damaged(self) -> None:
+        """Make way for a new spare, because the files that the script has written so far are gone."""
+        if sandbox.is_damaged():
+            self._drills.close()
+            os._exit(EXIT_SANDBOX_REMOVED)
 
     def _on_message(self, message: object) -> None:
         if isinstance(message, StartDrill):

@@ -13,7 +13,7 @@ from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WorkerSettings
 
-PROTOCOL_VERSION = 16
+PROTOCOL_VERSION = 17
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
@@ -27,13 +27,14 @@ class Hello:
 
     A worker has one "control" connection, any number of "store" connections and one "pulse" connection. The
     last is the liveness socket, which carries no data and closes when the process starts to exit.
+    On a "segment" connection, it sends the path of a segment that a cleanup has removed, and gets its descriptor.
     """
 
     version: int
     token: str
     worker: int
     pid: int
-    role: Literal["control", "store", "pulse"]
+    role: Literal["control", "store", "pulse", "segment"]
 
 
 @message("Welcome")

@@ -15,6 +15,7 @@ import struct
 import sys
 import time
 import zlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import TracebackType
 
@@ -22,6 +23,7 @@ from keepstep.core.overhead import OverheadTimed
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 from keepstep.errors import WireError
+from keepstep.wire.chunks import ChunkArea
 
 DEFAULT_RECORD_BYTES = WORKER_DEFAULTS.record_bytes
 MAX_RECORD_BYTES = 8 << 20  # must fit into one message as base64
@@ -143,6 +145,7 @@ class WorkerSegment:
         self.worker = self._words[_WORD_WORKER]
         self.record_bytes = self._words[_WORD_RECORD_BYTES]
         self._slots = _slot_offsets(self.record_bytes)
+        self.chunks = ChunkArea(descriptor, size)
         self._reserved = [0] * _SLOTS
         # The payload that this process wrote to each slot.
         self._payloads: list[bytes | None] = [None] * _SLOTS
@@ -175,9 +178,9 @@ class WorkerSegment:
             raise
 
     @classmethod
-    def open(cls, path: str) -> WorkerSegment:
+    def open(cls, path: str, opener: Callable[[str, int], int] = os.open) -> WorkerSegment:
         """Map an existing segment. Raises OSError, or WireError if its format or version is wrong."""
-        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        descriptor = opener(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             size = os.fstat(descriptor).st_size
             head = os.pread(descriptor, 24, 0)
@@ -186,15 +189,24 @@ class WorkerSegment:
             magic, _, record_bytes = struct.unpack("=QQQ", head)
             if magic != _MAGIC:
                 raise WireError(f"{path}: not a shared-memory segment of this version of Keepstep")
-            if size != _file_bytes(record_bytes):
+            if size < _file_bytes(record_bytes):
                 raise WireError(
                     f"{path}: the size of {size} bytes does not match the record limit of {record_bytes} "
                     "bytes"
                 )
-            return cls(path, descriptor, size)
+            return cls(path, descriptor, _file_bytes(record_bytes))
         except BaseException:
             os.close(descriptor)
             raise
+
+    def fileno(self) -> int:
+        """Return the descriptor, which stays valid if a cleanup removes `path`."""
+        return self._descriptor
+
+    @property
+    def open_path(self) -> str:
+        """A name for the file that is valid in this process even if a cleanup has removed `path`."""
+        return f"/proc/self/fd/{self._descriptor}"
 
     def close(self) -> None:
         """Unmap the segment. Its creator is responsible for removing the file."""

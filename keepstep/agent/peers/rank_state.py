@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.workers.membership import AnnouncedMembership
-from keepstep.wire.chunks import Chunk, read_chunk
+from keepstep.wire.chunks import Chunk
 from keepstep.wire.messages import NEWEST, PeerFetch, PeerFetched
 from keepstep.wire.shared_memory import WorkerSegment
 
@@ -74,7 +74,7 @@ class LocalRecords:
             return backups.data
         for worker in self._announcements.rank_history(rank):
             segment = self._segment_of(worker)
-            data = None if segment is None else read_chunk(segment.path, digest)
+            data = None if segment is None else segment.chunks.read(digest)
             if data is not None and Chunk(data).digest == digest:  # a worker may have died while writing it
                 return data
         return None

@@ -19,18 +19,21 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import procfs
+from keepstep.inputs.temporary_space import with_room_first
 from keepstep.wire.identity import pid_scope
 
 SHARED_MEMORY = Path("/dev/shm")
-# A Unix socket path is limited to 107 bytes, and TMPDIR may be long.
 SOCKETS = Path("/tmp")
+# A Unix socket's path is limited to 107 bytes, and those of multiprocessing are up to 54 longer than this directory.
+_MAX_SOCKET_PARENT_BYTES = 50
 PREFIX = "keepstep-"
 SWEEP_DEADLINE_S = 3.0
 
 log = logging.getLogger(__name__)
 
 OWNER = "owner"
-_SEGMENT_DIR_FILE = "pages"
+CREATED_FILE = "created"
+SEGMENT_DIR_FILE = "pages"
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -47,15 +50,38 @@ def make_segment_dir(job: str, node: str) -> Path:
         folder.mkdir(mode=0o700)
     except FileExistsError:
         raise ValueError(f"job {job} already has an agent for {node} on this machine ({folder})") from None
-    own(folder)
+    try:
+        created_ns = folder.stat().st_mtime_ns
+        own(folder)
+        # The sandbox needs to know when the directory was created, and a restored one is younger.
+        (folder / CREATED_FILE).write_text(str(created_ns))
+    except OSError as error:
+        remove(folder)
+        raise OSError(error.errno, error.strerror, str(folder)) from None
     return folder
+
+
+def _socket_parents() -> list[str]:
+    """Return where a socket directory may be, in order of preference."""
+    chosen = os.environ.get("TMPDIR", "")
+    is_usable = os.path.isabs(chosen) and len(os.fsencode(chosen)) <= _MAX_SOCKET_PARENT_BYTES
+    return with_room_first([str(SOCKETS), chosen if is_usable else "", "/var/tmp", str(SHARED_MEMORY)])
 
 
 def make_socket_dir() -> Path:
-    """Create a private socket directory with a short path."""
-    folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=SOCKETS))
-    own(folder)
-    return folder
+    """Create a private socket directory with a short path. Raises OSError, which names all that were tried."""
+    failures = []
+    for parent in _socket_parents():
+        try:
+            with contextlib.ExitStack() as undo:
+                folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
+                undo.callback(remove, folder)
+                own(folder)
+                undo.pop_all()
+                return folder
+        except OSError as error:
+            failures.append(f"{parent} ({error.strerror})")
+    raise OSError(f"cannot create a directory in {', '.join(failures)}: free some space, or set TMPDIR")
 
 
 def remake_socket_dir(folder: Path) -> None:
@@ -68,7 +94,7 @@ def remake_socket_dir(folder: Path) -> None:
 
 def link_socket_dir(socket_dir: Path, segment_dir: Path) -> None:
     """Link a socket directory to its workers, so that it is kept for the next agent while they run."""
-    (socket_dir / _SEGMENT_DIR_FILE).write_text(str(segment_dir))
+    (socket_dir / SEGMENT_DIR_FILE).write_text(str(segment_dir))
 
 
 def remove(folder: Path) -> None:
@@ -130,7 +156,9 @@ def remove_stale() -> list[Path]:
     workers, or else they exit by themselves.
     """
     removed = []
-    candidates = [*_find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}"), *_find(SOCKETS, f"{PREFIX}*/{OWNER}")]
+    candidates = _find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}")
+    for parent in _socket_parents():
+        candidates += _find(Path(parent), f"{PREFIX}*/{OWNER}")
     for owner in candidates:
         folder = owner.parent
         if not is_owned_by_user(folder) or _owner_is_alive(owner) or users_of(_segment_dir_of(folder)):
@@ -156,7 +184,7 @@ def own(folder: Path) -> None:
 def _segment_dir_of(folder: Path) -> Path:
     """Return the segment directory that a socket directory links to, or else the directory itself."""
     try:
-        return Path((folder / _SEGMENT_DIR_FILE).read_text())
+        return Path((folder / SEGMENT_DIR_FILE).read_text())
     except OSError:
         return folder
 

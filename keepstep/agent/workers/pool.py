@@ -37,7 +37,6 @@ from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare, StartWorker
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.chunks import chunk_directory
 from keepstep.wire.flight_recorder import flight_recorder_path
 from keepstep.wire.forking import WaitingChild
 from keepstep.wire.messages import JobSpec
@@ -113,6 +112,11 @@ class WorkerProcess:
     dying: WorkerExited | None = None  # the early exit report, sent while the process is being killed
     before_init: bool = False
     prepare: Prepare | None = None  # resent when a spare that waited before init() reconnects
+
+    @property
+    def files(self) -> tuple[Path, ...]:
+        """The worker's files in the segment directory, which need not exist."""
+        return Path(self.segment.path), self.stacks, Path(flight_recorder_path(self.segment.path))
 
     @property
     def progress_marker(self) -> tuple[int, ...]:
@@ -299,7 +303,7 @@ class NodeWorkers:
             process = self._spawn(spec, placement, child)
         except BaseException:
             segment.close()
-            segment_path.unlink()
+            segment_path.unlink(missing_ok=True)
             raise
         worker = WorkerProcess(
             number=number,
@@ -421,7 +425,7 @@ class NodeWorkers:
         newest = self._announcements.generation or 0
         for worker in list(self._workers.values()):
             if worker.died_in is not None and self._superseded(worker):  # chunks are large: free them first
-                shutil.rmtree(chunk_directory(worker.segment.path), ignore_errors=True)
+                worker.segment.chunks.clear()
             if (
                 worker.died_in is not None
                 and worker.died_in + _KEPT_GENERATIONS < newest
@@ -430,12 +434,8 @@ class NodeWorkers:
                 del self._workers[worker.number]
                 self._announcements.forget(worker.number)
                 worker.segment.close()
-                for path in (
-                    Path(worker.segment.path),
-                    worker.stacks,
-                    Path(flight_recorder_path(worker.segment.path)),
-                ):
-                    with contextlib.suppress(FileNotFoundError):
+                for path in worker.files:
+                    with contextlib.suppress(OSError):
                         path.unlink()
 
     def kill_all(self) -> None:

@@ -12,13 +12,13 @@ import hmac
 import logging
 import os
 import socket
-import struct
 from pathlib import Path
 from typing import Any, Protocol
 
 from keepstep.agent.store import GenerationStore, StoreSession
 from keepstep.agent.workers.liveness import detect_fatal_signal
 from keepstep.errors import WireError
+from keepstep.wire.agent_socket import abstract_address, peer_credentials
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
@@ -53,6 +53,9 @@ class Service(Protocol):
     def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
 
+    def segment_descriptor(self, path: str) -> int | None:
+        """Return the descriptor of the segment that was created at `path`, if its worker is still known."""
+
     def connected(self, link: WorkerConnection) -> None: ...
 
     def received(self, link: WorkerConnection, message: Any) -> None:
@@ -68,32 +71,49 @@ class Service(Protocol):
 
 
 class WorkerSocket:
-    """Listens at `path` until `close`. The directory must be private to its owner."""
+    """Listens at `path` and its abstract address until `close`. The directory must be private to its owner."""
 
     def __init__(self, path: Path, token: str, service: Service, store: GenerationStore) -> None:
         self.path = path
         self._token = token.encode()
         self._service = service
         self._store = store
-        self._server: asyncio.Server | None = None
+        self._servers: dict[str, asyncio.Server] = {}  # by address
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def open(self) -> None:
         """Start listening. Raises OSError, for example if the path exceeds the kernel's limit of 107 bytes."""
-        self._server = await asyncio.start_unix_server(self._serve, self.path)
-        os.chmod(self.path, 0o600)
+        await self.open_path()
+        address = abstract_address(str(self.path))
+        try:
+            self._servers[address] = await asyncio.start_unix_server(self._serve, address)
+        except OSError as error:
+            log.warning("cannot listen at an abstract address, so workers depend on %s: %s", self.path, error)
+
+    async def open_path(self) -> None:
+        """Create the socket's file, at the start or after its removal. Connections stay open. Raises OSError."""
+        address = str(self.path)
+        if address in self._servers:
+            self._servers.pop(address).close()
+        try:
+            self._servers[address] = await asyncio.start_unix_server(self._serve, address)
+        except OSError as error:
+            raise OSError(f"cannot listen at {address}: {error}") from None
+        os.chmod(address, 0o600)
 
     async def close(self) -> None:
         """Abort all connections and remove the socket."""
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers.values():
+            server.close()
         for writer in list(self._writers):
             writer.transport.abort()
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(OSError):
             self.path.unlink()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._writers) >= MAX_CONNECTIONS:
+        # Other users can reach the abstract address, and must not use up the connections.
+        is_foreign = peer_credentials(writer.get_extra_info("socket")).uid != os.getuid()
+        if is_foreign or len(self._writers) >= MAX_CONNECTIONS:
             writer.transport.abort()
             return
         self._writers.add(writer)
@@ -104,6 +124,7 @@ class WorkerSocket:
                     "control": self._serve_control,
                     "store": self._serve_store,
                     "pulse": self._serve_liveness,
+                    "segment": self._serve_segment,
                 }[hello.role]
                 await serve(hello, pid, reader, writer)
         except WireError as error:
@@ -124,8 +145,8 @@ class WorkerSocket:
         hello = decode(data)
         if not isinstance(hello, Hello):
             raise WireError("the first message was not a Hello")
-        pid, uid = _peer(writer)
-        reason = self._rejection_reason(hello, pid, uid)
+        pid = peer_credentials(writer.get_extra_info("socket")).pid
+        reason = self._rejection_reason(hello, pid)
         if reason is None:
             return hello, pid
         log.warning("rejected a connection as worker %s from process %s: %s", hello.worker, pid, reason)
@@ -133,13 +154,11 @@ class WorkerSocket:
         await writer.drain()
         return None, pid
 
-    def _rejection_reason(self, hello: Hello, pid: int, uid: int) -> str | None:
+    def _rejection_reason(self, hello: Hello, pid: int) -> str | None:
         if not hmac.compare_digest(hello.token.encode(), self._token):
             return "the token does not match this job's"
         if hello.version != PROTOCOL_VERSION:
             return f"the worker uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
-        if uid != os.getuid():
-            return f"the peer runs as user {uid}, not {os.getuid()}"
         return self._service.rejection_reason(hello, pid)
 
     async def _serve_control(
@@ -167,20 +186,20 @@ class WorkerSocket:
         finally:
             session.closed()
 
+    async def _serve_segment(
+        self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        path = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
+        if path and (descriptor := self._service.segment_descriptor(os.fsdecode(path))) is not None:
+            with writer.get_extra_info("socket").dup() as sock:
+                socket.send_fds(sock, [b"\0"], [descriptor])
+
     async def _serve_liveness(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         await reader.read(1)
         if (number := await detect_fatal_signal(pid)) is not None:
             self._service.dying(hello.worker, pid, number)
-
-
-def _peer(writer: asyncio.StreamWriter) -> tuple[int, int]:
-    """Return the peer's PID and UID as reported by the kernel."""
-    sock = writer.get_extra_info("socket")
-    size = struct.calcsize("3i")
-    pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
-    return pid, uid
 
 
 def _write(writer: asyncio.StreamWriter, message: object) -> None:

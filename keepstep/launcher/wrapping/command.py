@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from keepstep.agent.workers import procfs
+from keepstep.agent.workers.kept_directory import KeptDirectory
 from keepstep.config.explicit import explicit_settings
 from keepstep.config.script_check import LAUNCHERS, executable_command
 from keepstep.config.settings import SETTINGS, STOP_SIGNALS, resolve
@@ -139,6 +140,14 @@ class _WrappedCommand:
         self._signalled = False
         self._known: dict[int, _StartedJob] = {}  # the system may delete old temporary files
         self._stopped_pids: set[int] = set()
+        # The command's later jobs need the launchers, and the numbers that the earlier ones have taken.
+        folder = Path(context.folder)
+        self._files = KeptDirectory(
+            folder,
+            folders=(folder, context.programs),
+            copied=("bin/*", "job-*", "checkpoints-*"),
+            linked=lambda: [context.lock_file.name],
+        )
 
     def run(self, command: Sequence[str]) -> int:
         context = self._context
@@ -151,6 +160,7 @@ class _WrappedCommand:
         try:
             self._wait(process, descendants)
         finally:
+            self._files.close()
             os.close(descendants)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         code, jobs = shell_exit_code(process.returncode), self._jobs()
@@ -178,6 +188,8 @@ class _WrappedCommand:
         alive_s = time.monotonic()
         notice_s = alive_s + NOTICE_AFTER_S
         while True:
+            with contextlib.suppress(OSError):
+                self._files.restore()
             now_s, has_exited, jobs = time.monotonic(), process.poll() is not None, self._jobs()
             if not has_exited:
                 alive_s = now_s

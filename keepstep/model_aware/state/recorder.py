@@ -24,7 +24,7 @@ from keepstep.model_aware.state.gradients import GradientSnapshot
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
 from keepstep.wire.shared_memory import WorkerSegment
-from keepstep.worker.backup.chunks import ChunkFiles, split
+from keepstep.worker.backup.chunks import ChunkWriter, split
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import rng, serialization
 
@@ -189,7 +189,7 @@ class StateRecorder:
         self._written_key: tuple[int, str] | None = None
         self._flags, self._extras = 0, b""  # in the payload
         self._chunks: tuple[Chunk, ...] = ()  # those that the payload lists
-        self._files = ChunkFiles(page)
+        self._chunk_writer = ChunkWriter(page)
         self._bindings = Bindings()
         # Of the barrier record, until the start record is written.
         self._barrier_key: tuple[int, str] | None = None
@@ -337,7 +337,7 @@ class StateRecorder:
             return
         try:
             if self._chunks:
-                self._files.add(self._chunks)
+                self._chunk_writer.add(self._chunks)
             elif self.on_record is not None:
                 self.on_record(kind, step, lineage, payload)  # overlaps the shared-memory write
             self._page.write_record(kind, step, lineage, payload)
@@ -345,7 +345,7 @@ class StateRecorder:
             self._checks.failed("record", f"its state record for step {step} cannot be stored: {error}", step)
             return
         finally:
-            self._files.prune()
+            self._chunk_writer.prune()
         if self._chunks and self.on_record is not None:
             self.on_record(kind, step, lineage, payload)  # last, since sending chunks takes time
         self._page.count_record(size_bytes)

@@ -146,6 +146,8 @@ class DrillLauncher:
                 self._process = None
                 process.kill()
         outcome = outcome or _of_exit(process.exit_status())
+        if sandbox.is_damaged():  # the drill's scratch space is beside this spare's, and younger
+            outcome = DrillReport("skipped", "something has removed its temporary files")
         process.release()
         self._report(order, outcome)
 

@@ -114,8 +114,12 @@ def _published_path() -> str | None:
 
 def agent_start_ns() -> int:
     """Return when this node's agent started."""
-    path = _published_path()
-    return (path and kernel.birth_time_ns(os.path.dirname(path))) or process_start_ns()
+    if (path := _published_path()) is None:
+        return process_start_ns()
+    folder = os.path.dirname(path)
+    with contextlib.suppress(OSError, ValueError), open(f"{folder}/created", "rb") as file:
+        return int(file.read())
+    return kernel.birth_time_ns(folder) or process_start_ns()
 
 
 def process_start_ns() -> int:

@@ -146,6 +146,11 @@ def active() -> bool:
     return _current is not None
 
 
+def is_damaged() -> bool:
+    """Whether a cleanup has removed part of this process's sandbox."""
+    return _current is not None and _current.view.places.is_damaged()
+
+
 def wake(rank: int) -> None:
     """Refresh the view of the files after an idle time, now that the spare has a rank."""
     if _current is not None:

@@ -142,6 +142,8 @@ class Overlay:
                     continue
                 with contextlib.suppress(OSError):  # lets the agent remove the directory that overlayfs made
                     posix.chmod(os.path.join(workdir, "work"), 0o700)
+                    self._places.watch(os.path.join(workdir, "work"))
+                self._places.watch(f"{layer}/upper")
                 self._uppers[path] = f"{layer}/upper"
                 return True
             return False
@@ -204,6 +206,9 @@ class Overlay:
         with contextlib.suppress(OSError), kernel.privileged():  # otherwise they stay in the sandbox
             paths.make_directories(self._root + folder)
             self._bind(folder)
+            # The mount would go on showing a directory that a cleanup has removed.
+            if paths.within(folder, self._places.system_temporary):
+                self._places.watch(self._real + folder)
 
     def _upper(self, path: str) -> str | None:
         point = paths.enclosing(path, tuple(self._uppers)) or "/"

@@ -11,6 +11,7 @@ import re
 import secrets
 import tempfile
 
+from keepstep.inputs.temporary_space import with_room_first
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import posix
 
@@ -44,23 +45,41 @@ class Places:
     def __init__(self) -> None:
         self.system_temporary = os.path.realpath(_system_temporary())
         self._start_directory = os.getcwd()
-        # The agent removes its socket directory when the job ends.
+        # The agent removes these directories when the job ends.
         sockets = os.path.dirname(os.environ.get("KEEPSTEP_SOCKET", ""))
-        base = os.path.realpath(os.environ.get("KEEPSTEP_SANDBOX_DIR") or sockets or self.system_temporary)
+        segments = os.path.dirname(os.environ.get("KEEPSTEP_PAGE", ""))
+        agent_folder = sockets and _choose_folder(sockets, segments)
+        base = os.path.realpath(
+            os.environ.get("KEEPSTEP_SANDBOX_DIR") or agent_folder or self.system_temporary
+        )
         os.makedirs(base, exist_ok=True)
         _sweep(base)
         self._scratch, self._lock = _make_scratch(base)
         self.data, self.stage = f"{self._scratch}/data", f"{self._scratch}/stage"
-        self.temporary = os.path.realpath(f"{sockets or self._scratch}/tmp")
+        self.temporary = os.path.realpath(f"{agent_folder or self._scratch}/tmp")
         own = [self.data, self.temporary]
         if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
             # Not the whole run directory: it may also be the script's output directory.
             own += [f"{run_dir}/logs", f"{run_dir}/reports"]
         for folder in (self.stage, *own):
             os.makedirs(folder, exist_ok=True)
-        own += [sockets, os.path.dirname(os.environ.get("KEEPSTEP_PAGE", ""))]
+        own += [sockets, segments]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
+
+        self._watched: list[int] = []
+        # The lock is the oldest file, so a cleanup by age takes it before any that the script has written.
+        for path in (f"{self._scratch}/lock", self.stage, self.data, self.temporary):
+            self.watch(path)
+
+    def watch(self, path: str) -> None:
+        """Have `is_damaged` notice the removal of `path`, even if another file takes its name."""
+        self._watched.append(posix.open(path, os.O_PATH))
+
+    def is_damaged(self) -> bool:
+        """Whether a cleanup has removed something that the sandbox needs. Mounts and writes cannot be restored."""
+        targets = (paths.link_target(f"/proc/self/fd/{descriptor}") for descriptor in self._watched)
+        return any(target and target.endswith(" (deleted)") for target in targets)
 
     def caches(self) -> tuple[str, ...]:
         """Return the shared caches, which may not exist yet. The script can move them at any time."""
@@ -72,6 +91,8 @@ class Places:
 
     def release(self) -> None:
         """Remove what the sandbox has written."""
+        while self._watched:
+            os.close(self._watched.pop())
         _remove_scratch(self._scratch)
         # Children such as a fork server still use the mounts on it, which another spare's sweep would detach.
         if paths.status(self.stage) is None:
@@ -125,6 +146,13 @@ def _system_temporary() -> str:
         return tempfile.gettempdir()
     finally:
         tempfile.tempdir = chosen
+
+
+def _choose_folder(sockets: str, segments: str) -> str:
+    """Return the socket directory, unless its disk has filled up and shared memory has room."""
+    with contextlib.suppress(OSError):
+        os.mkdir(sockets, 0o700)  # the agent may not have noticed a cleanup yet
+    return with_room_first([sockets, segments])[0]
 
 
 def _make_scratch(base: str) -> tuple[str, int]:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
-import os
 import shutil
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 
 from keepstep.core.text import size
-from keepstep.wire.chunks import CHUNK_BYTES, Chunk, chunk_directory, digests_of
+from keepstep.wire.chunks import CHUNK_BYTES, Chunk, digests_of
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.tensors.value_format import VIEW_BYTES, Segment
 
@@ -60,13 +58,12 @@ def _pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
         yield memoryview(group)
 
 
-class ChunkFiles:
-    """The chunk files of one worker's state records. A chunk is written before the index that lists it."""
+class ChunkWriter:
+    """Stores the chunks of one worker's state records. A chunk is written before the index that lists it."""
 
     def __init__(self, page: WorkerSegment) -> None:
         self._page = page
-        self._directory = chunk_directory(page.path)
-        self._stored: set[bytes] = set()
+        self._area = page.chunks
 
     def add(self, chunks: Iterable[Chunk]) -> None:
         """Store the chunks that are new.
@@ -74,27 +71,26 @@ class ChunkFiles:
         Raises:
             OSError: If there is no room. All chunks are then removed, since the records that list them are outdated.
         """
-        new = {chunk.digest: chunk.data for chunk in chunks if chunk.digest not in self._stored}
+        stored = self._area.digests()
+        new = {chunk.digest: chunk.data for chunk in chunks if chunk.digest not in stored}
         remaining_bytes = sum(map(len, new.values()))
         try:
-            os.makedirs(self._directory, mode=0o700, exist_ok=True)
             for digest, data in new.items():
                 self._check_room(remaining_bytes)  # each time: other ranks write too
-                self._stored.add(digest)
-                with open(os.path.join(self._directory, digest.hex()), "wb") as file:
-                    file.write(data)
+                self._area.write(digest, data)
                 remaining_bytes -= len(data)
         except OSError:
-            self._remove(set(self._stored))
+            self._area.clear()
             raise
 
     def prune(self) -> None:
         """Remove the chunks that no record in the shared-memory segment lists."""
-        if self._stored:
-            self._remove(self._stored.difference(*map(digests_of, self._page.written_payloads())))
+        if stored := set(self._area.digests()):
+            for digest in stored.difference(*map(digests_of, self._page.written_payloads())):
+                self._area.remove(digest)
 
     def _check_room(self, size_bytes: int) -> None:
-        usage = shutil.disk_usage(self._directory)
+        usage = shutil.disk_usage(self._page.fileno())
         reserved_bytes = min(int(usage.total * _RESERVED_SHARE), _MAX_RESERVED_BYTES)
         if usage.total and usage.free - size_bytes < reserved_bytes:  # an unlimited tmpfs reports 0
             raise OSError(
@@ -102,9 +98,3 @@ class ChunkFiles:
                 f"per-rank state needs {size(size_bytes)} more shared memory; {size(usage.free)} are "
                 f"free and {size(reserved_bytes)} are reserved for the script. Enlarge /dev/shm",
             )
-
-    def _remove(self, digests: set[bytes]) -> None:
-        self._stored -= digests
-        for digest in digests:
-            with contextlib.suppress(OSError):
-                os.unlink(os.path.join(self._directory, digest.hex()))

@@ -74,7 +74,7 @@ class BackupClient:
         self._page = page
         self._report = report
         self._links = [
-            BackupLink(limit_s, dial, page.path, self._stored_records) for _ in range(BACKUP_NODES)
+            BackupLink(limit_s, dial, page.chunks, self._stored_records) for _ in range(BACKUP_NODES)
         ]
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._used = False  # there has been a route

@@ -125,8 +125,7 @@ class Connector:
 class BackupConnection:
     """Queues records for one backup node and reads its acknowledgements. Used only by the training thread.
 
-    A large record is preceded by the chunks that the node lacks. They are read from beside the segment at
-    `segment_path` when their turn comes.
+    A large record is preceded by the chunks that the node lacks. They are read from `area` when their turn comes.
 
     Attributes:
         accepted: Whether the node stored the last record that it acknowledged.
@@ -136,7 +135,7 @@ class BackupConnection:
         last_chunk_s: When part of a chunk was last written.
     """
 
-    def __init__(self, route: PeerRoute, sock: socket.socket, segment_path: str) -> None:
+    def __init__(self, route: PeerRoute, sock: socket.socket, area: chunks.ChunkArea) -> None:
         self.route = route
         self.accepted = True
         self.withheld = False
@@ -145,7 +144,7 @@ class BackupConnection:
         self.last_chunk_s = float("-inf")
         self.queued: deque[RecordSent] = deque()
         self._socket = sock
-        self._segment_path = segment_path
+        self._area = area
         self._missing: list[bytes] | None = None  # the unsent chunks of the first queued record
         self._unsent = memoryview(b"")
         self._in_chunk = False
@@ -216,7 +215,7 @@ class BackupConnection:
         self._in_chunk = bool(self._missing)
         if self._missing:
             digest = self._missing.pop()
-            if (data := chunks.read_chunk(self._segment_path, digest)) is not None:
+            if (data := self._area.read(digest)) is not None:
                 self.digests.add(digest)
                 return framing.frame(chunks.PUT + data)
         self.queued.popleft()

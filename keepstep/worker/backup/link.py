@@ -10,6 +10,7 @@ from collections.abc import Callable
 from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent
+from keepstep.wire.chunks import ChunkArea
 from keepstep.worker.backup.connection import BackupConnection, Connector
 from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
 
@@ -42,13 +43,13 @@ class BackupLink:
         self,
         limit_s: float,
         dial: Callable[[PeerRoute, SocketCallback], socket.socket],
-        segment_path: str,
+        area: ChunkArea,
         stored_records: Callable[[], list[RecordSent]],
     ) -> None:
         self.outage = ""
         self._limit_s = limit_s
         self._connector = Connector(dial)
-        self._segment_path = segment_path
+        self._area = area
         self._stored_records = stored_records
         self._connection: BackupConnection | None = None
         self._seen_route: PeerRoute | None = None
@@ -141,7 +142,7 @@ class BackupLink:
         if (connected := self._connector.take()) is not None:
             if self._connection is not None:
                 self._connection.close()
-            self._connection, self._failure = BackupConnection(*connected, self._segment_path), ""
+            self._connection, self._failure = BackupConnection(*connected, self._area), ""
             self._queue_stored_records(self._connection)
 
     def _queue_stored_records(self, connection: BackupConnection) -> None:

@@ -39,8 +39,8 @@ _SLEEP_FRACTION, _MAX_SLEEP_S = 1 / 16, 0.002
 class _Words:
     """The barrier words of one segment, mapped without the state records that follow them."""
 
-    def __init__(self, path: str) -> None:
-        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+    def __init__(self, path: str, opener: Callable[[str, int], int]) -> None:
+        descriptor = opener(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             self._map = mmap.mmap(descriptor, _HEAD_BYTES)
         finally:
@@ -59,12 +59,14 @@ class LocalBarrier:
     be mapped.
     """
 
-    def __init__(self, generation: int, own: str, others: Sequence[str]) -> None:
+    def __init__(
+        self, generation: int, own: str, others: Sequence[str], opener: Callable[[str, int], int] = os.open
+    ) -> None:
         self._tag = generation & ((1 << _GENERATION_BITS) - 1)
         self._base = generation
         self._count = 0
-        self._own = _Words(own)
-        self._others = [_Words(path) for path in others]
+        self._own = _Words(own, opener)
+        self._others = [_Words(path, opener) for path in others]
         self._spin_ns = _SPIN_NS if len(os.sched_getaffinity(0)) > len(self._others) else 0
 
     def reduce(self, value: int, interrupted: Callable[[], bool]) -> int | None:

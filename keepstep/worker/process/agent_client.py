@@ -7,6 +7,8 @@ behind. The client does not otherwise interpret messages.
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import itertools
 import os
 import socket
@@ -20,6 +22,7 @@ from typing import Any
 from keepstep.core.message import ResentEvent, resend_key
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire import codec, framing
+from keepstep.wire.agent_socket import connect_to_agent
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     ExitReasonReceived,
@@ -78,6 +81,25 @@ class Identity:
         return Hello(
             version=PROTOCOL_VERSION, token=self.token, worker=self.worker, pid=os.getpid(), role=role
         )
+
+    def open_segment(self, path: str, flags: int) -> int:
+        """Like `os.open` for a segment of this node, which the agent provides if a cleanup has removed its file."""
+        # The link that replaces such a file is for the agent. It leads elsewhere once that has exited.
+        with contextlib.suppress(OSError):
+            descriptor = os.open(path, flags | os.O_NOFOLLOW)
+            if os.fstat(descriptor).st_uid == os.geteuid():
+                return descriptor
+            os.close(descriptor)
+        with socket.socket(socket.AF_UNIX) as agent:
+            agent.settimeout(HANDSHAKE_TIMEOUT_S)
+            connect_to_agent(agent, self.socket_path)
+            framing.send_frame(agent, codec.encode(self.hello("segment")))
+            framing.send_frame(agent, os.fsencode(path))
+            _, descriptors, _, _ = socket.recv_fds(agent, 1, 1)
+        if not descriptors:
+            raise FileNotFoundError(errno.ENOENT, "the agent has no such shared-memory segment", path)
+        os.set_inheritable(descriptors[0], False)
+        return descriptors[0]
 
 
 class AgentClient:
@@ -177,7 +199,7 @@ class AgentClient:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.settimeout(HANDSHAKE_TIMEOUT_S)
-            connection.connect(self.identity.socket_path)
+            connect_to_agent(connection, self.identity.socket_path)
             framing.send_frame(connection, codec.encode(self.identity.hello("control")))
             frame = framing.recv_frame(connection)
             connection.settimeout(None)

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from functools import partial
 
 from keepstep.wire import framing
+from keepstep.wire.agent_socket import connect_to_agent
 
 _CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every architecture
 _ALL = 0xFFFFFFFF
@@ -54,7 +55,7 @@ class LivenessSockets:
             # The agent may be gone again, or the process may be unable to start threads.
             with contextlib.suppress(OSError, RuntimeError), socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(_TIMEOUT_S)
-                connection.connect(self._agent)
+                connect_to_agent(connection, self._agent)
                 framing.send_frame(connection, self._hello)
                 self._closers.append(_hold_privately(connection.fileno(), close_range))
 

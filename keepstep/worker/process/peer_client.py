@@ -17,6 +17,7 @@ from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire import codec, framing
+from keepstep.wire.agent_socket import connect_to_agent
 from keepstep.wire.dial import SocketCallback as SocketCallback
 from keepstep.wire.dial import dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
@@ -122,7 +123,7 @@ def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.soc
     try:
         on_socket(sock)
         sock.settimeout(CONNECT_TIMEOUT_S)
-        sock.connect(identity.socket_path)
+        connect_to_agent(sock, identity.socket_path)
         framing.send_frame(sock, codec.encode(identity.hello("store")))
     except BaseException:
         sock.close()

@@ -105,7 +105,7 @@ def rendezvous(session: Session, generation: Generation) -> None:
     has_rank = session.worker in generation.ranks
     if has_rank and segments.keys() >= set(generation.ranks):
         others = [segments[worker] for worker in generation.ranks if worker != session.worker]
-        barrier = LocalBarrier(generation.number, identity.segment_path, others)
+        barrier = LocalBarrier(generation.number, identity.segment_path, others, identity.open_segment)
         with session.lock:
             session.local_barrier = barrier
 

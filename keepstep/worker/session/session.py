@@ -127,7 +127,7 @@ class Session:
         self.retired_stores: list[AgentStore] = []
         self.copying = threading.Event()  # set to cancel state transfers
         self.inexact = InexactReasons()
-        self.segment = WorkerSegment.open(identity.segment_path)
+        self.segment = WorkerSegment.open(identity.segment_path, identity.open_segment)
         tls = TlsFiles.from_environment()
         self.directory = PeerDirectory(identity, None if tls is None else tls.client())
         self.link = self._connect_to_agent()

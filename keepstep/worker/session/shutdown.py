@@ -38,7 +38,10 @@ def _register_stacks() -> TextIO | None:
     path = os.environ.get("KEEPSTEP_STACKS")
     if not path:
         return None
-    file = open(path, "w", encoding="utf-8", errors="replace")  # noqa: SIM115 - it is used until the end
+    try:
+        file = open(path, "w", encoding="utf-8", errors="replace")  # noqa: SIM115 - it is used until the end
+    except OSError:  # a cleanup has just removed the directory
+        return None
     faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)
     return file
 
@@ -88,7 +91,7 @@ class ExitHooks:
         atexit.register(self._on_exit)
         self._stacks = _register_stacks()
         _trace_crashes()
-        install_status_writer(session.identity.segment_path)
+        install_status_writer(session.segment.open_path)
 
     def dump_stacks(self) -> None:
         """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""

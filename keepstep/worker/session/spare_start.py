@@ -27,6 +27,7 @@ from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_RANK_READ
 from keepstep.wire import codec, framing
+from keepstep.wire.agent_socket import connect_to_agent
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import input_recorder, local_rank, script_runner
@@ -78,7 +79,7 @@ def _connection(identity: Identity) -> Iterator[socket.socket]:
     """Open a control connection, and ignore its failure."""
     with contextlib.suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as agent:
         agent.settimeout(HANDSHAKE_TIMEOUT_S)
-        agent.connect(identity.socket_path)
+        connect_to_agent(agent, identity.socket_path)
         framing.send_frame(agent, codec.encode(identity.hello("control")))
         yield agent
 
@@ -130,7 +131,7 @@ class RankWaiter:
         `while_idle` is called after each second without a message.
         """
         self._identity = _await_identity(while_idle)
-        self._segment = WorkerSegment.open(self._identity.segment_path)
+        self._segment = WorkerSegment.open(self._identity.segment_path, self._identity.open_segment)
         self._segment.enter(Phase.PARKED)
         lost_s = time.monotonic()
         while (rank := self._listen(while_idle)) is None:

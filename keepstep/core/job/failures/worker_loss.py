@@ -27,7 +27,13 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.recovery import FailureReport
-from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_RESTART_IN_PLACE, EXIT_USAGE
+from keepstep.exit_codes import (
+    EXIT_PEER_LOST,
+    EXIT_RANK_READ,
+    EXIT_RESTART_IN_PLACE,
+    EXIT_SANDBOX_REMOVED,
+    EXIT_USAGE,
+)
 
 # Signals that a process causes itself.
 _CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
@@ -119,6 +125,14 @@ def _spare_lost(
         state.log(
             f"spare {who} cannot run the script without a rank, so the next one waits earlier: see {log}"
         )
+        refill_later(state, now_s)
+        return
+    if (
+        state.transparent
+        and status == EXIT_SANDBOX_REMOVED
+        and worker.number not in state.members.launch.ranks
+    ):
+        state.log(f"spare {who} is replaced, because something has removed its temporary files")
         refill_later(state, now_s)
         return
     if before is WorkerStage.IDLE and status == EXIT_RANK_READ:

@@ -8,7 +8,7 @@ whole job is unprotected.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
@@ -20,8 +20,14 @@ STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keeps
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat
+# The agent cannot restore its directories. The rank's records are intact, so a recovery is still tried.
+NODE_FILES = "node files"
 
-_CONSEQUENCES = {LOOP: "a failure would restart the script", SCRIPT: "a failure would end the job"}
+_CONSEQUENCES = {
+    NODE_FILES: "a recovery may need another node",
+    LOOP: "a failure would restart the script",
+    SCRIPT: "a failure would end the job",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,16 +60,21 @@ def protection(state: JobState) -> Protection:
     failing = {
         state.member_ranks[worker]: reason
         for worker, reasons in state.protection.self_checks.items()
-        for reason in list(reasons.values())[:1]
+        for reason in _fatal_reasons(reasons)[:1]
         if newest is not None and worker in state.member_ranks
     }
-    if not failing and (why := state.verification.why_unrestorable()):
+    if not failing and (why := state.verification.why_unrestorable() or why_check_fails(state, NODE_FILES)):
         return Protection(on=False, reason=why, tries_recovery=True)
     if not failing:
         return Protection(on=True)
     first = min(failing)
     more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
     return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+
+
+def _fatal_reasons(failing: Mapping[str, str]) -> list[str]:
+    """Return the reasons of a worker's failed checks that rule out its recovery."""
+    return [reason for check, reason in failing.items() if check != NODE_FILES]
 
 
 def why_no_mode(state: JobState) -> str:
@@ -101,7 +112,10 @@ def why_unrecoverable(state: JobState, gone: Sequence[int]) -> str | None:
     if (
         found.on
         or found.tries_recovery
-        or (found.ranks and not any(state.protection.self_checks.get(number) for number in gone))
+        or (
+            found.ranks
+            and not any(_fatal_reasons(state.protection.self_checks.get(number, {})) for number in gone)
+        )
     ):
         return None
     return found.reason

@@ -33,6 +33,7 @@ def _folder() -> Path:
     """Return a directory that the agent removes with the job. Spares have their own, so that no rank waits for one."""
     name = "mosaic-spares" if sandbox.active() else "mosaic"
     folder = Path(os.environ["KEEPSTEP_SOCKET"]).with_name(name)
+    folder.parent.mkdir(mode=0o700, exist_ok=True)  # the agent may not have noticed a cleanup yet
     folder.mkdir(exist_ok=True)
     return folder
 

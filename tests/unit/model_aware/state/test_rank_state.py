@@ -18,7 +18,7 @@ from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.chunks import CHUNK_BYTES, chunk_directory, digests_of, read_chunk
+from keepstep.wire.chunks import CHUNK_BYTES, digests_of
 from keepstep.wire.shared_memory import KEPT_RECORDS, WorkerSegment
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS, Checks
 from keepstep.worker.tensors import serialization
@@ -48,10 +48,11 @@ class Rank:
 
     def newest(self) -> bytes:
         payload = self.page.records()[0].payload
-        return b"".join(read_chunk(self.page.path, digest) for digest in digests_of(payload)) or payload
+        return b"".join(self.page.chunks.read(digest) for digest in digests_of(payload)) or payload
 
     def stored_bytes(self) -> int:
-        return sum(file.stat().st_size for file in Path(chunk_directory(self.page.path)).iterdir())
+        with WorkerSegment.open(self.page.path) as reader:
+            return sum(len(reader.chunks.read(digest)) for digest in reader.chunks.digests())
 
 
 Make = Callable[..., Rank]

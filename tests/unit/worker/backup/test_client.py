@@ -27,7 +27,7 @@ from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.messages import PeerFetch
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.backup import link as backup_link
-from keepstep.worker.backup.chunks import ChunkFiles
+from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.process.agent_client import Identity
@@ -261,7 +261,7 @@ def test_newer_generation_interrupts_a_waiting_barrier(tmp_path: Path, agent: An
 def stored_chunks(rank: Rank, count: int, monkeypatch: pytest.MonkeyPatch) -> list[chunks.Chunk]:
     monkeypatch.setattr("keepstep.worker.backup.chunks._MAX_RESERVED_BYTES", 0)  # it is in tmp_path
     pieces = [chunks.Chunk(number.to_bytes(4) * (chunks.CHUNK_BYTES // 4)) for number in range(count)]
-    ChunkFiles(rank.page).add(pieces)
+    ChunkWriter(rank.page).add(pieces)
     return pieces
 
 
@@ -277,8 +277,10 @@ def test_both_backup_nodes_have_the_record_and_its_chunks_after_the_barrier(
         assert [one.stored_record(rank.lineage(rank.step)) for one in nodes] == [payload, payload, None]
 
     nodes.pop(0).end()
-    read, sent = chunks.read_chunk, []
-    monkeypatch.setattr(chunks, "read_chunk", lambda path, digest: sent.append(digest) or read(path, digest))
+    read, sent = chunks.ChunkArea.read, []
+    monkeypatch.setattr(
+        chunks.ChunkArea, "read", lambda area, digest: sent.append(digest) or read(area, digest)
+    )
     rank.announce(*nodes, backup_node="c", second="d", number=1)
     assert rank.barrier(payload)
     assert len(sent) == len(pieces)  # c kept its connection when it became the first backup node
@@ -442,9 +444,11 @@ def test_chunks_are_sent_once_to_each_backup_node(
     monkeypatch.setattr("keepstep.worker.backup.chunks._MAX_RESERVED_BYTES", 0)  # the segment is in tmp_path
     first, second = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
     pieces = [chunks.Chunk(os.urandom(chunks.CHUNK_BYTES)) for _ in range(20)]
-    ChunkFiles(rank.page).add(pieces)
-    sent, read = [], chunks.read_chunk
-    monkeypatch.setattr(chunks, "read_chunk", lambda path, digest: sent.append(digest) or read(path, digest))
+    ChunkWriter(rank.page).add(pieces)
+    sent, read = [], chunks.ChunkArea.read
+    monkeypatch.setattr(
+        chunks.ChunkArea, "read", lambda area, digest: sent.append(digest) or read(area, digest)
+    )
     for backup in (first, second):
         sent.clear()
         rank.announce(first, second, backup_node=backup.node)
