@@ -24,7 +24,7 @@ from keepstep.agent.control.failover import RaftFollower
 from keepstep.agent.control.outbox import ResendBuffer
 from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
 from keepstep.agent.draining import NodeDrainer
-from keepstep.agent.file_keeper import FileKeeper
+from keepstep.agent.file_keeper import CHECK_INTERVAL_S, FileKeeper
 from keepstep.agent.health import HealthFilter, watch_health
 from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.metrics import create_metrics_listener
@@ -383,7 +383,8 @@ class Agent:
         if self._stopping:
             return
         if not self._files.restore():
-            self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
+            again = partial(self._start_now, action, spec, segments, socket, child)
+            self._workers.start_later(action.worker, CHECK_INTERVAL_S, again)
             return
         try:
             worker = self._workers.start(

@@ -237,6 +237,16 @@ class NodeWorkers:
         else:
             start_unless_cancelled(None)
 
+    def start_later(self, number: int, delay_s: float, start: Callable[[], None]) -> None:
+        """Call `start` after a delay, unless the worker's start is cancelled. The controller limits the wait."""
+
+        def start_unless_cancelled() -> None:
+            if self.cancel_start(number):
+                start()
+
+        self._deferred.add(number)
+        asyncio.get_running_loop().call_later(delay_s, start_unless_cancelled)
+
     def cancel_start(self, number: int) -> bool:
         """Cancel a worker's deferred start, and return whether there was one."""
         was_deferred = number in self._deferred
@@ -477,6 +487,7 @@ class NodeWorkers:
 
     def close(self) -> None:
         """Unmap all segments. The files are removed with their directory."""
+        self._deferred.clear()
         self._preloader.close()
         for forks in self._spare_forks.values():
             forks.close()

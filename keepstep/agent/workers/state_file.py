@@ -110,6 +110,8 @@ class StateFile:
             with open(temporary, "w", opener=_private) as file:
                 file.write(text)
             temporary.rename(self._file)
+        except FileNotFoundError:
+            pass  # a cleanup has removed the directory, and the state is saved when that is restored
         except OSError as error:
             if not self._failing:
                 log.error(

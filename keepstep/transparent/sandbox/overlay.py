@@ -19,6 +19,9 @@ from keepstep.transparent.sandbox.places import Places
 
 # An overlay would cut the connection to devices and to the sockets of system services.
 _BOUND = ("/proc", "/sys", "/dev", "/run")
+# Removing a mount point takes the view apart, also for children that use it for the rest of the job. Linux provides
+# this empty directory for mounts, and no cleanup can remove it. Only this process's namespace sees the mount.
+_PERMANENT_STAGE = "/proc/fs/nfsd"
 _MAX_SPLIT_ENTRIES = 1000
 _BIND = kernel.MS_BIND | kernel.MS_REC
 
@@ -72,8 +75,7 @@ class Overlay:
     def _enter(self, directory: str) -> None:
         kernel.mount("none", "/", flags=kernel.MS_REC | kernel.MS_SLAVE)
         self._mounts = _mount_types()
-        stage = self._places.stage
-        kernel.mount("tmpfs", stage, "tmpfs", options="size=4k,mode=700")
+        stage = self._stage = _mount_stage(self._places.stage)
         kernel.mount("none", stage, flags=kernel.MS_UNBINDABLE)
         self._descriptors = [os.open(path, os.O_PATH) for path in ("/", stage, self._places.data)]
         # These prefixes are valid on both sides of the chroot, and need no escaping in mount options.
@@ -251,7 +253,7 @@ class Overlay:
             posix.fchdir(self._descriptors[0])
             posix.chroot(".")
             kernel.call("unshare", kernel.CLONE_NEWNS)
-            kernel.call("umount2", self._places.stage, kernel.MNT_DETACH)
+            kernel.call("umount2", self._stage, kernel.MNT_DETACH)
         posix.chdir(directory)
 
     def leave(self, *, in_use: bool) -> None:
@@ -269,13 +271,23 @@ class Overlay:
             posix.chroot(".")
             with contextlib.suppress(OSError):
                 if in_use:
-                    kernel.mount("tmpfs", self._places.stage, "tmpfs", options="size=4k")  # covers it
+                    kernel.mount("tmpfs", self._stage, "tmpfs", options="size=4k")  # covers it
                 else:
-                    kernel.call("umount2", self._places.stage, kernel.MNT_DETACH)
+                    kernel.call("umount2", self._stage, kernel.MNT_DETACH)
         if self.unprivileged:
             kernel.set_capabilities(0, 0)
         for descriptor in self._descriptors:
             os.close(descriptor)
+
+
+def _mount_stage(fallback: str) -> str:
+    """Mount the file system that holds the view, and return its mount point."""
+    options = "size=4k,mode=700"
+    with contextlib.suppress(OSError):
+        kernel.mount("tmpfs", _PERMANENT_STAGE, "tmpfs", options=options)
+        return _PERMANENT_STAGE
+    kernel.mount("tmpfs", fallback, "tmpfs", options=options)
+    return fallback
 
 
 def _is_own(found: os.stat_result) -> bool:

@@ -36,7 +36,7 @@ class Places:
 
     Attributes:
         data: Holds everything that the sandbox drops.
-        stage: An empty directory to mount on.
+        stage: An empty directory to mount on, if the kernel has none.
         temporary: Holds the script's temporary files, which outlive the sandbox.
         system_temporary: The directory where those would otherwise be.
         own: Keepstep's directories, and others that are shared from the start.
@@ -78,8 +78,7 @@ class Places:
 
     def is_damaged(self) -> bool:
         """Whether a cleanup has removed something that the sandbox needs. Mounts and writes cannot be restored."""
-        targets = (paths.link_target(f"/proc/self/fd/{descriptor}") for descriptor in self._watched)
-        return any(target and target.endswith(" (deleted)") for target in targets)
+        return any(map(_is_removed, tuple(self._watched)))
 
     def caches(self) -> tuple[str, ...]:
         """Return the shared caches, which may not exist yet. The script can move them at any time."""
@@ -146,6 +145,16 @@ def _system_temporary() -> str:
         return tempfile.gettempdir()
     finally:
         tempfile.tempdir = chosen
+
+
+def _is_removed(descriptor: int) -> bool:
+    """Check twice, because a container's overlay may keep the link count, and a damaged view may lack /proc."""
+    try:
+        return not os.fstat(descriptor).st_nlink or posix.readlink(f"/proc/self/fd/{descriptor}").endswith(
+            " (deleted)"
+        )
+    except OSError:
+        return False
 
 
 def _choose_folder(sockets: str, segments: str) -> str:

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep.worker.process.descriptor_sharing import AbstractSharing
+
 _JOIN_S = 1.0
 STOP_GRACE_S = 5.0  # as long as PyTorch waits before it terminates a worker
 
@@ -25,6 +27,7 @@ def configure_multiprocessing(sockets: str, page: str) -> None:
     if settings is not None:
         settings.setdefault("tempdir", sockets)
         settings["semprefix"] = "/" + "-".join(Path(page).parts[-3:-1])
+        settings["keepstep_sharing"] = AbstractSharing()  # a spawned child gets a copy of the settings
 
 
 def stop_workers(done: Any, index_queues: Sequence[Any], workers: Sequence[Any]) -> None:
