@@ -91,6 +91,7 @@ def _run_unprotected(why: str) -> None:
 def _on_script_end(succeeded: bool) -> None:
     if checkpoint_start.own_check is not None and launch.applies():
         checkpoint_start.own_check.script_ended(None if succeeded else sys.exception())
+    spare_start.report_storage_failure(succeeded)
     if succeeded:
         checkpoint_start.abandon("the script has ended without initializing a process group")
     if _script_ended is not None and launch.applies():

@@ -91,6 +91,7 @@ class Replacement:
                 return self._warm_up.continue_towards(point, record)
             return self._take_over(point, record)
         except RestoreError as error:
+            self._session.exit_if_storage_failed(error)
             self.fail("; ".join(filter(None, (str(error), self._edited_sources()))))
 
     def _edited_sources(self) -> str | None:

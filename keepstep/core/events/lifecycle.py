@@ -26,7 +26,7 @@ class ScriptFailed(ExitReason):
 
 @message("ExceptionRaised")
 class ExceptionRaised(ResentEvent):
-    """An exception without a sign of a hardware fault ends a rank's script, in code that a replacement would repeat.
+    """An exception without a sign of a broken GPU ends a rank's script, in code that a replacement would repeat.
 
     The worker waits to be killed, or for `RefuseRetry`. It would exit with `exit_code`.
     """
@@ -37,6 +37,16 @@ class ExceptionRaised(ResentEvent):
     exit_code: int = 1
     step: int = 0
     published: int = 0
+    storage_error: str = ""  # the evidence of a storage outage, if any
+    hardware: bool = False  # that evidence is an I/O error, for which a worker is replaced at once
+
+
+@message("StorageFailed")
+class StorageFailed(ExitReason):
+    """A worker without a rank's state exits, because it cannot read a file that its warm-up needs."""
+
+    worker: int
+    summary: str
 
 
 @message("UsageRefused")

@@ -169,6 +169,7 @@ class LimitsNoticed(ResentEvent):
 #: - "failed": it was restored, but its state differs.
 #: - "unrestorable": no replacement could restore it.
 #: - "crashed": the drill's process or script failed, which another attempt might not.
+#: - "storage_failed": it could not read a file, for which a recovery would wait.
 #: - "skipped": there is no result, for lack of time or memory for example.
 #: - "uses_service": it was stopped before it contacted a service, as any other drill of the rank would be.
 #: - "restored": it was restored, but repeating its steps would have cost too much.
@@ -180,6 +181,7 @@ DrillOutcome = Literal[
     "failed",
     "unrestorable",
     "crashed",
+    "storage_failed",
     "skipped",
     "uses_service",
     "restored",

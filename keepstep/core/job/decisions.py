@@ -40,6 +40,13 @@ from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_
 from keepstep.core.job.restoring import is_warming_up, successors_in_place
 from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
 from keepstep.core.job.retries.exceptions import advance_retries
+from keepstep.core.job.retries.storage import (
+    close_outage_if_over,
+    outage_deadline_s,
+    pause_for_storage,
+    try_other_nodes,
+    why_outage_is_fatal,
+)
 from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
 from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers
@@ -56,6 +63,7 @@ from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
+from keepstep.exit_codes import EXIT_TEMPFAIL
 
 MAX_LISTED_NODES = 3
 
@@ -64,6 +72,7 @@ def advance(state: JobState, now_s: float) -> None:
     """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
     if state.lifecycle.over is not None:
         return
+    close_outage_if_over(state)
     advance_retries(state, now_s)
     advance_checkpoints(state, now_s)
     if state.phase is not JobPhase.OVER:
@@ -94,7 +103,8 @@ def _advance(state: JobState, now_s: float) -> None:
             advance_checks(state, now_s)
             _refill(state, now_s)
     elif phase is JobPhase.STARTING:
-        advance_startup(state, now_s)
+        if not pause_for_storage(state, now_s):
+            advance_startup(state, now_s)
     elif gone := state.gone():
         if state.recovery.gather_until_s is None or now_s >= state.recovery.gather_until_s:
             _replace(state, gone, now_s)
@@ -153,7 +163,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     deadlines += watch_deadlines(state, now_s) if state.node_health.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
-    deadlines += resize_deadlines(state, now_s)
+    deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s)]
     due = [
         mark
         for mark in (*deadlines, state.node_health.absent_until_s, broadcast_due_s(state))
@@ -206,6 +216,13 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
     gone = [*gone, *colocated]
     vacant = vacant_ranks(newest, gone, state.moves.retired)
+    if vacant and (why := why_outage_is_fatal(state)):
+        # A rollback would need the same files.
+        give_up(state, EXIT_TEMPFAIL, why_not_recovered(state, why), now_s)
+        return
+    if vacant and pause_for_storage(state, now_s):
+        return
+    try_other_nodes(state, vacant)
     chosen = _choose_workers(state, vacant, now_s)
     if chosen is None:
         return

@@ -63,6 +63,7 @@ from keepstep.core.events import (
     StateDescribed,
     StateReceived,
     StopRequested,
+    StorageFailed,
     Ticked,
     UsageRejected,
     WorkerExited,
@@ -116,6 +117,7 @@ from keepstep.core.job.restoring import awaits_replacement, restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.stalls import ranks_stalled
+from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
 from keepstep.core.job.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.job.scheduling.preemption import (
@@ -261,6 +263,8 @@ class JobMachine:
                 drill_finished(state, event, now_s)
             case RestoreFailed():
                 restore_failed(state, event, now_s)
+            case StorageFailed():
+                storage_failed(state, event, now_s)
             case SelfCheckFailed() if event.check == STARTUP:
                 protection_unavailable(state, event, now_s)
             case SelfCheckFailed():

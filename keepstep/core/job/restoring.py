@@ -42,6 +42,12 @@ def reserve_own_slot(state: JobState, worker: Worker, now_s: float) -> None:
     state.persist("note", {"about": "in_place", "worker": worker.number, "successor": None})
 
 
+def assign_successor(state: JobState, worker: Worker, successor: int) -> None:
+    """Reserve a worker for the rank of a member that restarts."""
+    state.recovery.in_place[worker.number] = successor
+    state.persist("note", {"about": "in_place", "worker": worker.number, "successor": successor})
+
+
 def kill_to_restart(state: JobState, worker: Worker, text: str, now_s: float) -> None:
     """Restart a member in place. `text` gives the reason, as a predicate of the worker."""
     _restart_in_place(state, worker, text, now_s)
@@ -71,7 +77,10 @@ def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) 
     state.persist("incident_phase", incident.body())
     if state.recovery.gather_until_s is None:
         state.recovery.gather_until_s = now_s + state.config.gather_s
-    if (count := incident.restarted_in_place.count(rank)) > state.config.same_map_limit:
+    count = incident.restarted_in_place.count(rank)
+    # Each attempt during a storage outage may restart the survivors again.
+    excused = 0 if state.outage is None else len(state.outage.workers)
+    if count - excused > state.config.same_map_limit:
         state.recovery.unrestorable = f"rank {rank} was restarted {count - 1} times without resuming training"
     return incident
 
@@ -90,8 +99,8 @@ def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) ->
             continue
         number = state.recovery.in_place[old.number]
         if number is None and (old.node, old.slot) in state.free_slots():
-            number = state.recovery.in_place[old.number] = state.members.next_number
-            state.persist("note", {"about": "in_place", "worker": old.number, "successor": number})
+            number = state.members.next_number
+            assign_successor(state, old, number)
             state.start_worker(old.node, old.slot, f"rank {rank} restarts in place")
         if number in workers and workers[number].active:
             found[rank] = workers[number]

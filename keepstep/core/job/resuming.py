@@ -181,12 +181,15 @@ def checkpoint_to_load(state: JobState) -> StoredCheckpoint | None:
     return state.checkpoints.found[0] if state.checkpoints.found else None
 
 
-def prepare_rollback(state: JobState) -> None:
-    """Remember how far the job had come, before all ranks restart."""
+def prepare_rollback(state: JobState, *, keeps_candidates: bool) -> None:
+    """Remember how far the job had come. The directory is listed again, unless the job `keeps_candidates`."""
     checkpoints = state.checkpoints
     if checkpoints.loading is None:
         checkpoints.reached = state.committed_steps()
-    checkpoints.found, checkpoints.loading, checkpoints.recorded_s = None, set(), None
+    if not keeps_candidates:
+        checkpoints.found = None
+    checkpoints.loading = set()
+    checkpoints.recorded_s = None
 
 
 def generation_started(state: JobState, generation: Generation, now_s: float) -> None:

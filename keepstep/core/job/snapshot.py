@@ -22,12 +22,24 @@ def job_phase(state: JobState) -> str:
         return "finished" if state.lifecycle.over.exit_code == 0 else "failed"
     if state.lifecycle.finishing:
         return "finished"
-    if state.waiting is not None and state.waiting.until_s is not None:
+    if (waiting := _waiting(state)) is not None and waiting["until_s"] is not None:
         return "waiting"
     if state.incident is not None:
         moving = state.incident.cause == "migration" and not state.incident.victims
         return "migrating" if moving else "recovering"
     return "running" if state.progress.setup_over else "setup"
+
+
+def _waiting(state: JobState) -> dict[str, Any] | None:
+    """Describe the current wait. One for storage also spans the attempts between its pauses."""
+    waiting = state.waiting
+    outage = None if state.phase.is_past_training or state.checkpoints.last else state.outage
+    if outage is not None and (waiting is None or outage.blocks_training):
+        until_s = outage.until_s if outage.blocks_training else None
+        return {"for": outage.awaited, "since_s": outage.since_s, "until_s": until_s}
+    if waiting is None:
+        return None
+    return {"for": waiting.what, "since_s": waiting.since_s, "until_s": waiting.until_s}
 
 
 def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
@@ -69,13 +81,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "incidents": state.incident_count,
         "spares_wanted": state.config.spares,
         "restarts": state.restarts.total,
-        "waiting": None
-        if state.waiting is None
-        else {
-            "for": state.waiting.what,
-            "since_s": state.waiting.since_s,
-            "until_s": state.waiting.until_s,
-        },
+        "waiting": _waiting(state),
         "moves": [move.body() for _, move in sorted(state.moves.by_rank.items())],
         "fill": [job.body() for job in state.fill.jobs.values()],
         "draining": dict(state.moves.draining),

@@ -74,9 +74,9 @@ def restart_all_ranks(
     discard_ranks(state, reason, now_s)
 
 
-def discard_ranks(state: JobState, reason: str, now_s: float) -> None:
+def discard_ranks(state: JobState, reason: str, now_s: float, *, keeps_candidates: bool = False) -> None:
     """Kill the workers that hold state. A fresh generation follows."""
-    prepare_rollback(state)
+    prepare_rollback(state, keeps_candidates=keeps_candidates)
     state.lifecycle.restart()
     state.progress.restart_from(0)
     state.recovery.ranks_discarded()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from keepstep.core.events import ExceptionRaised
@@ -53,3 +54,31 @@ class FailedGenerations:
     count: int = 0
     timed_out: int = 0
     restarts: int = 0
+
+
+@dataclass(slots=True, kw_only=True)
+class StorageOutage:
+    """The state of `keepstep.core.job.retries.storage`.
+
+    Attributes:
+        blocks_training: Whether ranks wait, and not only spares or migrations.
+        has_timed_out: Whether an attempt has failed after `until_s`.
+        error: The first error of the latest attempt, and its node.
+        workers: Those that have failed on storage.
+        nodes: Their nodes.
+    """
+
+    since_s: float
+    until_s: float
+    blocks_training: bool
+    has_timed_out: bool = False
+    retry_at_s: float = -math.inf
+    error: str = ""
+    workers: set[int] = field(default_factory=set)
+    nodes: set[str] = field(default_factory=set)
+
+    @property
+    def awaited(self) -> str:
+        """The status's text after "waiting for"."""
+        purpose = "" if self.blocks_training else ", to prepare a spare"
+        return f"storage{purpose} ({self.error})"

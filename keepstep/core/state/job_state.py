@@ -26,7 +26,7 @@ from keepstep.core.actions import (
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory
+from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory, StorageOutage
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import CheckpointState
@@ -136,6 +136,7 @@ class JobState:
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
     stalls: StallHistory = field(default_factory=StallHistory)
+    outage: StorageOutage | None = None
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
     waiting: Waiting | None = None
     finish: FinishState = field(default_factory=FinishState)

@@ -82,6 +82,7 @@ class Verification:
     state_differs: str = ""
     steps_differ: str = ""
     drill_skipped: str = ""
+    storage_failed_s: dict[int, float] = field(default_factory=dict)  # by rank, since when its drills have
     crashes: dict[int, int] = field(default_factory=dict)
     running: RunningDrill | None = None
     next_drill_s: float | None = None

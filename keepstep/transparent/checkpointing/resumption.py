@@ -131,6 +131,7 @@ class Resumption:
             cause = error.__cause__ if isinstance(error, RebuildError) else error
             if isinstance(cause, CheckpointError):
                 self._session.checkpoints.reject(str(cause), damaged=isinstance(cause, DamagedError))
+            self._session.exit_if_storage_failed(error)
             self._reject(f"its snapshot cannot be restored: {error}")
         self._connect(*self._settle_changes(point.optimizer))
         if not restored.update_due:

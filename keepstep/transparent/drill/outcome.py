@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 from typing import NoReturn
 
 from keepstep.core.events.verification import DrillOutcome
+from keepstep.worker.process.storage_errors import storage_error
 
 LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
 MAX_DETAIL = 1800  # characters; the controller keeps 2,000
@@ -75,6 +76,8 @@ def of_error(error: BaseException | None, when: str) -> DrillReport:
     # The live rank has an address that the drill could not make private. A replacement would find it free.
     if any(_ADDRESS_IN_USE.search(str(cause)) for cause in causes(error)):
         return DrillReport("uses_service", f"it listens on an address that a drill cannot share: {detail}")
+    if storage_error(error):
+        return DrillReport("storage_failed", detail)
     return DrillReport("skipped" if lacks_resources(error) else "crashed", detail)
 
 

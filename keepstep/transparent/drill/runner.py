@@ -42,6 +42,7 @@ from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.agent_client import AgentClient, Identity
+from keepstep.worker.process.storage_errors import storage_error
 from keepstep.worker.session.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
 
@@ -327,7 +328,7 @@ class DrillRunner:
             self._met_later_files = True
         if (
             self._met_later_files
-            and result in ("failed", "unrepeatable", "crashed")
+            and result in ("failed", "unrepeatable", "crashed", "storage_failed")
             and not self._not_restored
         ):
             result, detail = (
@@ -352,6 +353,8 @@ class DrillRunner:
                 # A file may have changed since, so that another drill gets further.
                 is_certain = not any(isinstance(cause, OSError) for cause in causes(error))
                 result: DrillOutcome = "unrestorable" if is_certain else "crashed"
+                if storage_error(error):
+                    result = "storage_failed"
             else:
                 result, detail = "crashed", f"Keepstep raised {error!r}"
             # The tensors are copied within this process, which a replacement does not do either.

@@ -73,7 +73,7 @@ def hardware_cause(error: BaseException, device_error: Exception | None = None) 
     if isinstance(error, KeyboardInterrupt):
         return None
     device_error = device_error or injected_device_error
-    chain = [cause for cause in _chain_of(error) if isinstance(cause, RuntimeError | OSError)]
+    chain = [cause for cause in chain_of(error) if isinstance(cause, RuntimeError | OSError)]
     # After an assert, every library fails in its own words.
     if any(DEVICE_ASSERT_TEXT.search(str(cause)) for cause in (*chain, device_error)):
         return None
@@ -84,13 +84,13 @@ def hardware_cause(error: BaseException, device_error: Exception | None = None) 
 
 def unintended_cause(error: BaseException) -> Exception | None:
     """Return `error`, or the exception that has led to this exit. None for a deliberate exit or an interrupt."""
-    chain = list(_chain_of(error))
+    chain = list(chain_of(error))
     if any(isinstance(cause, KeyboardInterrupt) for cause in chain):
         return None
     return next((cause for cause in chain if isinstance(cause, Exception)), None)
 
 
-def _chain_of(error: BaseException) -> Iterator[BaseException]:
+def chain_of(error: BaseException) -> Iterator[BaseException]:
     """Yield `error` and the exceptions that led to it, also those that `from None` hides."""
     pending: list[BaseException | None] = [error]
     seen: set[int] = set()

@@ -93,6 +93,7 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
             source = file.read()
     except OSError as error:
         print(f"{command[0]}: can't open file {words[0]!r}: {error}", file=sys.stderr)
+        on_end(False)
         sys.exit(CANNOT_OPEN)
     vars(main).update(__file__=script, __cached__=None, __loader__=SourceFileLoader("__main__", script))
     sys.argv = words

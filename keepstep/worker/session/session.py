@@ -25,7 +25,7 @@ from keepstep.core.actions import (
     SetProtected,
     StandBy,
 )
-from keepstep.core.events import FailureReported
+from keepstep.core.events import FailureReported, StorageFailed
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import (
     AbortGroups,
@@ -44,7 +44,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
-from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED, EXIT_WARMUP_FAILED
 from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
 from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Phase, WorkerSegment
@@ -60,6 +60,7 @@ from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.process.error_classifier import shorten_error
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.peer_client import PeerDirectory
+from keepstep.worker.process.storage_errors import storage_error
 from keepstep.worker.session.checkpoint_control import CheckpointControl
 from keepstep.worker.session.checks import LAST_REJECTED_STEP, Checks
 from keepstep.worker.session.inexact import InexactReasons
@@ -454,6 +455,12 @@ class Session:
             sys.stdout.flush()
         finally:
             self.exit_now(status)
+
+    def exit_if_storage_failed(self, error: BaseException) -> None:
+        """End a warm-up whose `error` comes from storage. The controller has it repeated later."""
+        if summary := storage_error(error):
+            self.link.deliver(StorageFailed(worker=self.worker, summary=summary))
+            self.terminate(f"the warm-up failed on storage: {summary}", status=EXIT_WARMUP_FAILED)
 
     def exit_now(self, status: int) -> NoReturn:
         """Exit without logging. The status is saved in shared memory in case the agent is down."""

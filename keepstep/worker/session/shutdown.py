@@ -23,6 +23,7 @@ from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier, mode, script_runner
 from keepstep.worker.process.error_origin import at_script_line, is_internal
 from keepstep.worker.process.exit_status import install_status_writer
+from keepstep.worker.process.storage_errors import storage_error
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s
@@ -136,7 +137,8 @@ class ExitHooks:
         """Report a failure that has bypassed the exception hook. Hydra turns errors into `sys.exit(1)`."""
         if self._failed or os.getpid() != self._pid or self._progress.final_barriers:
             return
-        if (cause := self._hardware_cause(error)) is not None:
+        cause = self._hardware_cause(error)
+        if cause is not None or (not self._session.live and storage_error(error)):
             self._report_failure(error, cause)
         self._offer_retry(error)
 
@@ -161,6 +163,8 @@ class ExitHooks:
                 summary=_summary_of(cause),
                 traceback=_traceback_of(cause),
                 exit_code=(code % 256 or 1) if isinstance(code, int) else 1,
+                storage_error=storage_error(error, in_step=True) or "",
+                hardware=error_classifier.is_hardware(error),
                 step=session.segment.step,
                 published=session.segment.published,
             )
@@ -189,13 +193,15 @@ class ExitHooks:
         if session.warming_up and not hardware:
             session.checkpoints.on_warm_up_error(error)
         if session.warming_up or session.rank is None:
+            session.exit_if_storage_failed(error)
             # A failed spare is replaced without affecting training.
             session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
             session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
         # Read before the wait, after which ranks with the same exception exit and break the groups.
         follows_abort = session.groups.aborted or self._progress.rewind_due
-        if not hardware and not internal:
+        # An outage gives all ranks an I/O error, and the last copies of the state must not exit.
+        if not internal and (not hardware or isinstance(hardware_cause, OSError)):
             self._offer_retry(error)
         if follows_abort:
             reason = (

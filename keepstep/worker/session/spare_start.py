@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from keepstep.core.actions import Announce, Prepare, Release
-from keepstep.core.events import SelfCheckFailed, WorkerIdle
+from keepstep.core.events import SelfCheckFailed, StorageFailed, WorkerIdle
 from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
 from keepstep.core.types import Generation
@@ -30,8 +30,9 @@ from keepstep.wire import codec, framing
 from keepstep.wire.agent_socket import connect_to_agent
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.shared_memory import Phase, WorkerSegment
-from keepstep.worker.process import input_recorder, local_rank, script_runner
+from keepstep.worker.process import input_recorder, local_rank, mode, script_runner
 from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
+from keepstep.worker.process.storage_errors import storage_error
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2
@@ -98,6 +99,13 @@ def report_unprotected(reason: str) -> None:
     """Tell the controller that this worker, which has not joined the job, cannot be protected."""
     input_recorder.stop()
     report_once(lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason.rstrip(".")))
+
+
+def report_storage_failure(succeeded: bool) -> None:
+    """Call when the script has ended, to report a failure on storage. Once it has a session, that does so."""
+    is_prestarted = "KEEPSTEP_WORKER" not in os.environ
+    if not (succeeded or is_prestarted or mode.chosen()) and (summary := storage_error(sys.exception())):
+        report_once(lambda worker: StorageFailed(worker=worker, summary=summary))
 
 
 class RankWaiter:
@@ -209,7 +217,7 @@ def main() -> None:
             guard_rank_variables(wait_for_rank)
         command = [command[0], "-u", *arguments]
         input_recorder.begin(command)
-        script_runner.run(command)
+        script_runner.run(command, on_end=report_storage_failure)
     else:
         execute(command)
 

@@ -45,12 +45,12 @@ def needs_explicit_limit(state: JobState) -> bool:
 
 def may_start_worker(state: JobState) -> bool:
     """Return whether the budget allows starting a worker for a vacant rank."""
-    return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)
+    return state.restarts.counted < state.config.max_restarts or _start_is_free(state)
 
 
 def may_start_workers(state: JobState, count: int) -> bool:
     """Return whether the budget allows starting `count` workers for one recovery."""
-    if count <= 0:
+    if count <= 0 or state.outage is not None:
         return True
     if state.config.default_restart_budget:
         return may_start_worker(state)
@@ -59,12 +59,14 @@ def may_start_workers(state: JobState, count: int) -> bool:
 
 def count_worker_start(state: JobState, now_s: float) -> None:
     """Charge the budget for a worker started for a vacant rank."""
-    if _recovery_is_counted(state):
+    if _start_is_free(state):
         state.restarts.total += 1
     else:
         state.restarts.note(state.progress.published, now_s)
         state.restarts.last_recovery = len(state.generations)
 
 
-def _recovery_is_counted(state: JobState) -> bool:
+def _start_is_free(state: JobState) -> bool:
+    if state.outage is not None:
+        return True  # the worker stands in for one that has failed on storage
     return state.config.default_restart_budget and state.restarts.last_recovery == len(state.generations)

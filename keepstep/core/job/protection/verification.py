@@ -160,6 +160,14 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         # A recovery makes as many attempts.
         if found.crashes[event.rank] >= (limit := state.config.start_failure_limit):
             result, detail = CANNOT_RESTORE, f"{limit} attempts have failed. In the last one, {detail}"
+    if event.outcome == "storage_failed":
+        # A recovery waits for as long.
+        failing_s = now_s - found.storage_failed_s.setdefault(event.rank, now_s)
+        if failing_s >= state.config.setup_timeout_s:
+            result = CANNOT_RESTORE
+            detail = f"storage has failed for {failing_s:.0f} s. In the last attempt, {detail}"
+    elif result is not None:
+        found.storage_failed_s.clear()
     if result is None:
         if detail != found.drill_skipped:
             text = f"the drill of rank {event.rank} had no result and will be repeated: {detail}"
@@ -187,8 +195,18 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
 
 def _cache_drill_finished(state: JobState, event: DrillFinished, detail: str, now_s: float) -> None:
     """Such a drill computes with faked results, so its crash says nothing about a recovery."""
+    found = state.verification
     if event.outcome != "cached":
         state.log(f"a spare could not fill its node's caches for rank {event.rank}: {detail}", "warning")
+    if event.outcome == "storage_failed":  # it does not count as an attempt
+        found.cache_attempts[state.members.workers[event.worker].node, event.rank] -= 1
+        found.running = None
+        found.cache_drill_key = None
+        failing_s = now_s - found.storage_failed_s.setdefault(event.rank, now_s)
+        found.next_cache_drill_s = now_s + max(FIRST_RETRY_S, failing_s)
+        return
+    found.storage_failed_s.pop(event.rank, None)
+    if event.outcome != "cached":
         _retry_later(state, detail, now_s)
         return
     if detail:

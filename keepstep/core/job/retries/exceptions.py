@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.actions import RefuseRetry
-from keepstep.core.events import ExceptionRaised, RestoreFailed
+from keepstep.core.events import ExceptionRaised, RestoreFailed, ScriptFailed
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.restoring import (
@@ -22,6 +22,8 @@ from keepstep.core.job.restoring import (
     reserve_own_slot,
     restore_failed,
 )
+from keepstep.core.job.retries.storage import retry_replacement
+from keepstep.core.job.shutdown import script_failed
 from keepstep.core.state.incident import EXCEPTION, MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit
@@ -41,10 +43,36 @@ def exception_raised(state: JobState, event: ExceptionRaised, now_s: float) -> N
     worker = state.members.workers[event.worker]
     worker.step = max(worker.step, event.step)
     advance_published(state, event.worker, event.published)
+    if event.storage_error and _replace_after_storage_error(state, event, now_s):
+        return
     if not retries.pending:
         retries.first_raised_s = now_s
     retries.pending[event.worker] = event
     retries.decide_s = now_s + GATHER_S
+
+
+def _replace_after_storage_error(state: JobState, error: ExceptionRaised, now_s: float) -> bool:
+    """Return True after replacing a worker whose error needs no comparison with those of the other ranks."""
+    worker = state.members.workers[error.worker]
+    if not worker.active or not _is_training(state) or not can_restore(state, {error.worker}):
+        return False
+    incident = state.incident
+    if incident is not None and error.worker in incident.replacements.values():
+        # A warm-up can succeed during an outage, because it reads other files than the step, or stored copies.
+        retry_replacement(state, worker, error.storage_error, now_s)
+        return True
+    if error.hardware:
+        failure = ScriptFailed(
+            worker=error.worker, summary=error.storage_error, traceback=error.traceback, hardware=True
+        )
+        script_failed(state, failure, now_s)
+    return error.hardware
+
+
+def _is_training(state: JobState) -> bool:
+    return state.progress.setup_over and not (
+        state.phase.is_past_training or state.checkpoints.last or state.recovery.announced_exits
+    )
 
 
 def advance_retries(state: JobState, now_s: float) -> None:
@@ -52,9 +80,7 @@ def advance_retries(state: JobState, now_s: float) -> None:
     retries = state.exception_retries
     if retries.decide_s is None:
         return
-    is_training = state.progress.setup_over and not (
-        state.phase.is_past_training or state.checkpoints.last or state.recovery.announced_exits
-    )
+    is_training = _is_training(state)
     is_complete = len(retries.pending) >= state.config.world_size
     is_urgent = bool(state.incident or state.recovery.failure_report or state.gone())
     if is_training and not (is_complete or is_urgent) and now_s < retries.decide_s:

@@ -380,12 +380,17 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
     if move.asked_s == UNDATED:  # restored from the ledger: it is timed from its new start
         move.asked_s = now_s
     target = None if move.target is None else state.members.workers[move.target]
+    outage = state.outage if state.outage and not state.outage.has_timed_out else None
     if target is not None and not _usable(state, target):
+        if outage is None or target.number not in outage.workers:
+            move.tries += 1
         move.target, move.stage, target = None, MigrationStage.ASKED, None
-        move.tries += 1
         if move.tries >= MAX_LOST_TARGETS:
             _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing", now_s)
             return
+    if target is None and outage is not None and now_s < outage.retry_at_s:
+        move.waits = outage.awaited
+        return
     if target is None and (group := group_of(state, rank)):
         _find_group_targets(state, move, group, now_s)
     if move.target is None and move.by == NODE_GROUP:
@@ -485,10 +490,12 @@ def _find_target(state: JobState, move: Migration, now_s: float) -> None:
 
 
 def _nodes_to_avoid(state: JobState, move: Migration) -> set[str]:
-    """Return the nodes behind a bad link that the migration can do without.
+    """Return the nodes with a bad link or failing storage that the migration can do without.
 
     Training continues meanwhile, so starting a worker on a healthy node beats a hot spare on one of these.
     """
+    if not move.to and state.outage is not None and not state.outage.nodes.issuperset(vacancies(state)):
+        return set(state.outage.nodes)
     if move.to or not state.node_health.impaired:
         return set()
     whole = state.config.replace_unit == "node"

@@ -115,6 +115,7 @@ def reserve_workers(
             not worker.active
             and worker.node in state.members.slots
             and worker.number not in state.recovery.in_place
+            and not (state.outage and worker.number in state.outage.workers)
         ):
             count_slot_failure(state, worker, now_s, conclusive=worker.number in started)
     renew_budget(state, now_s)

@@ -32,6 +32,7 @@ OWNERS = {
     "failed_generations": ("retries/escalation",),
     "exception_retries": ("retries/exceptions",),
     "stalls": ("retries/stalls",),
+    "outage": ("retries/storage",),
     "observed": ("observe_mode",),
     "waiting": ("waiting",),
     "finish": ("shutdown",),
