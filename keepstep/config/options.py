@@ -39,6 +39,7 @@ from keepstep.core.text import counted
 from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
+from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables, of_launcher
 
 LOOPBACK = "127.0.0.1"
 _CHECKPOINT_DETAILS = ("checkpoint_every", "checkpoint_keep", "checkpoint_timeout", "resume_with_changes")
@@ -200,6 +201,7 @@ def resolve_run_options(
         inherited |= dict.fromkeys(_CHECKPOINT_DETAILS)
     else:
         inherited["checkpoint_dir"] = checkpoints.directory
+    scheduler = scheduler_variables(command, settings, environ)
     return RunOptions(
         script=script,
         args=args,
@@ -238,6 +240,7 @@ def resolve_run_options(
         failover_settings=failover_settings(inherited),
         signals=settings["signals_to_handle"],
         env=launcher_variables(environ)
+        | ({SCHEDULER_VARIABLE: scheduler.encode()} if scheduler.shared or scheduler.strides else {})
         | exported(
             given,
             job=job,
@@ -250,6 +253,16 @@ def resolve_run_options(
         rank_inferred=settings["node_rank"] is None,
         reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
     )
+
+
+def scheduler_variables(
+    command: str, settings: Mapping[str, Any], environ: Mapping[str, str]
+) -> SchedulerVariables:
+    """Return the scheduler's variables for the job of `keepstep COMMAND`. Raises UsageError."""
+    if command == "controller":
+        # It may run in another allocation than the ranks, so it knows only what `keepstep submit` tells it.
+        return SchedulerVariables.decode(environ.get(SCHEDULER_VARIABLE))
+    return of_launcher(environ, nnodes=settings["nnodes"].most, has_spares=settings["spares"] > 0)
 
 
 def _checkpoints(

@@ -18,6 +18,7 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.ledger.store import Ledger, LedgerEntry
+from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
@@ -101,7 +102,10 @@ def open_run(
         _compare(run_dir, stored, spec, job)
         if token is None:
             token = _token(run_dir)
-        merged = replace(spec, job=stored.job, working_dir=stored.working_dir, env=stored.env)
+        env = dict(stored.env)
+        if SCHEDULER_VARIABLE in spec.env:  # the run may continue in another allocation
+            env[SCHEDULER_VARIABLE] = spec.env[SCHEDULER_VARIABLE]
+        merged = replace(spec, job=stored.job, working_dir=stored.working_dir, env=env)
         merged = replace(merged, checkpoints=_resumed_checkpoints(run_dir, stored, spec))
         return ResumedRun(ledger=ledger, entries=entries, spec=merged, token=token, host=host, port=port)
     except BaseException:

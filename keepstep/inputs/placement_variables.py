@@ -1,8 +1,9 @@
-"""Recognize the environment variables that say where and as which job a process runs."""
+"""The environment variables that say where and as which job a process runs."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 #: Matches their whole names. They differ in every job or on every node.
 PLACEMENT_NAME = re.compile(
@@ -13,3 +14,11 @@ PLACEMENT_NAME = re.compile(
     r"|JOB_COMPLETION_INDEX|HOME|USER|LOGNAME|(OLD)?PWD|(PYTHON|LD_LIBRARY_)?PATH|TE?MP|SHELL|SHLVL|TERM|COLUMNS|LINES"
     r"|DISPLAY|_"
 )
+
+
+def node_numbers(strides: Mapping[str, int], group_rank: int) -> dict[str, str]:
+    """Return a node's values of the variables that start at 0, and grow by their stride from node to node."""
+    values = {name: str(group_rank * stride) for name, stride in strides.items()}
+    if tasks := strides.get("SLURM_GTIDS"):  # it lists all of the node's tasks
+        values["SLURM_GTIDS"] = ",".join(str(group_rank * tasks + task) for task in range(tasks))
+    return values

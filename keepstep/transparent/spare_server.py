@@ -26,7 +26,7 @@ from keepstep.transparent.leading_imports import NotForkableError, leading_impor
 from keepstep.worker.process import forking, local_rank, output, script_runner
 from keepstep.worker.process.forked_exit import keep_inherited
 from keepstep.worker.process.heap import freeze_inherited
-from keepstep.worker.session.rank_environment import RANK_VARIABLES
+from keepstep.worker.session.rank_environment import rank_variables
 
 # It is absolute, because importlib.invalidate_caches() drops the finders of relative entries.
 _RECORDED_PATH_ENTRY = "/dev/null/script-directory"
@@ -49,7 +49,7 @@ class _SharedImports:
         if local_rank.device_order_is_fixed():
             raise NotForkableError("this node's accelerators may not survive a fork")
         self.import_variables = self._import()
-        if names := self._read_variables & RANK_VARIABLES:
+        if names := self._read_variables & rank_variables():
             raise NotForkableError(f"importing torch reads {min(names)}")
         self._check_search_path()
 

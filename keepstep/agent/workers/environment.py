@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import zlib
@@ -11,8 +12,15 @@ from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
-from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, RECORD_INPUTS_VARIABLE, UNPROTECTED_VARIABLE
+from keepstep.core.state.launch import (
+    BOOTSTRAP_VARIABLE,
+    NODE_STRIDES_VARIABLE,
+    RECORD_INPUTS_VARIABLE,
+    UNPROTECTED_VARIABLE,
+)
 from keepstep.errors import UsageError
+from keepstep.inputs.placement_variables import node_numbers
+from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
 
@@ -37,6 +45,7 @@ _LAUNCHER_ONLY_VARS = (
     "KEEPSTEP_FIXED_RANK",
     LAUNCHER_VARIABLES,
     BOOTSTRAP_VARIABLE,
+    NODE_STRIDES_VARIABLE,
     UNPROTECTED_VARIABLE,
 )
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
@@ -97,7 +106,7 @@ def worker_environment(
     tls: TlsFiles | None = None,
 ) -> dict[str, str]:
     """Return a worker's complete environment. A spare sets its own rank variables when it is promoted."""
-    env = _common_environment(spec, os.environ if base is None else base)
+    env = _common_environment(spec, os.environ if base is None else base, placement.rank)
     env.update(
         KEEPSTEP_SOCKET=str(placement.socket),
         KEEPSTEP_TOKEN=token,
@@ -165,6 +174,9 @@ def forkserver_environment(spec: JobSpec, segment_dir: Path) -> dict[str, str]:
     """Return the fork server's environment. KEEPSTEP_PAGE is set only so that cleanup finds the process."""
     env = _common_environment(spec, os.environ)
     own = {name: value for name, value in env.items() if not name.startswith("KEEPSTEP_")}
+    if strides := env.get(NODE_STRIDES_VARIABLE):
+        # A preloaded module may require these. It gets a warning for reading them, as for RANK.
+        own |= {NODE_STRIDES_VARIABLE: strides, **node_numbers(json.loads(strides), 0)}
     return own | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
 
 
@@ -180,7 +192,9 @@ def spare_server_environment(spec: JobSpec, slot: int, segment_dir: Path) -> dic
     return env | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
 
 
-def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str, str]:
+def _common_environment(
+    spec: JobSpec, inherited: Mapping[str, str], rank: int | None = None
+) -> dict[str, str]:
     env = {
         name: value
         for name, value in inherited.items()
@@ -191,7 +205,27 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
     # Iteration order of string sets depends on hashes, and a replacement must match its predecessor.
     if env.setdefault("PYTHONHASHSEED", "0") in ("random", ""):
         env["PYTHONHASHSEED"] = str(zlib.crc32(spec.job.encode()))
-    return {**env, **spec.env, **launcher_variables(inherited)}
+    env |= {**spec.env, **launcher_variables(inherited)}
+    _set_scheduler_variables(env, spec, rank)
+    return env
+
+
+def _set_scheduler_variables(env: dict[str, str], spec: JobSpec, rank: int | None) -> None:
+    """Replace this node's values by those of the same job without spares."""
+    scheduler = SchedulerVariables.decode(env.pop(SCHEDULER_VARIABLE, None))
+    per_node = spec.ranks_per_node or spec.world_size
+    nodes = spec.world_size // per_node
+    env.update(scheduler.for_nodes(nodes))
+    if "SLURM_STEP_NODELIST" in scheduler.shared:
+        # A node that a submitted job has borrowed is in no step. That job's step is normally its first.
+        env["SLURM_STEPID"] = env.setdefault("SLURM_STEP_ID", "0")
+    if rank is not None or nodes == 1:
+        group_rank = (rank or 0) // per_node
+        env.update(node_numbers(scheduler.strides, group_rank))
+    elif scheduler.strides:
+        env[NODE_STRIDES_VARIABLE] = json.dumps(scheduler.strides)
+        for name in scheduler.strides:
+            env.pop(name, None)
 
 
 def launcher_variables(environ: Mapping[str, str]) -> dict[str, str]:

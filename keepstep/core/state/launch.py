@@ -21,6 +21,8 @@ MLFLOW_RUNS_VARIABLE = (
     "KEEPSTEP_MLFLOW_RUNS"  # the IDs of the runs that Lightning's first process has created
 )
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
+# Passes `SchedulerVariables.strides`, as JSON, to the processes that do not know their rank yet.
+NODE_STRIDES_VARIABLE = "KEEPSTEP_NODE_STRIDES"
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
 WARM_UP_ENDED = b"keepstep: the warm-up has ended"
 WARM_UP_BEGAN = b"keepstep: the warm-up begins"  # only for a rank that resumes from a checkpoint

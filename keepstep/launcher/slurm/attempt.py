@@ -60,6 +60,10 @@ class SlurmAttempt:
         return self._file("token")
 
     @property
+    def step_id_file(self) -> Path:
+        return self._file("step")
+
+    @property
     def is_over(self) -> bool:
         """Whether the batch script has seen the job end, so that the nodes have nothing left to do."""
         return self._file("ended").exists()

@@ -57,6 +57,7 @@ class _Task:
             return 0
         interval_s = REPLACEMENT_QUERY_INTERVAL_S if index is None else QUERY_INTERVAL_S * len(attempt.nodes)
         query_s = time.monotonic() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
+        self._share_step_id()
         agent = Daemon(
             [*(IN_CONTAINER if attempt.container else ()), *self._agent_arguments()], attempt.container
         )
@@ -84,6 +85,14 @@ class _Task:
         if not attempt.is_over and (record := self._query()) and record.has_lost(attempt.batch_host):
             self._requeue()
         return self._stop(agent)
+
+    def _share_step_id(self) -> None:
+        """Pass the step's id on to replacement nodes. It did not exist when the job's variables were recorded."""
+        with contextlib.suppress(OSError):
+            if self._index == 0:
+                self._attempt.step_id_file.write_text(os.environ.get("SLURM_STEP_ID", "0"))
+            elif self._index is None:
+                os.environ["SLURM_STEP_ID"] = self._attempt.step_id_file.read_text()
 
     def _agent_arguments(self) -> list[str]:
         attempt, index = self._attempt, self._index

@@ -35,6 +35,7 @@ from keepstep.launcher.slurm.requeue import LogLine, newest_step, request_stop, 
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
+from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, of_batch_job
 from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions
@@ -134,6 +135,7 @@ class _Supervisor:
             self._log_line("the job had finished before it was requeued", "info")
             return 0
         self._prepare()
+        os.environ[SCHEDULER_VARIABLE] = of_batch_job(os.environ).encode()
         controller, srun = Daemon(self._controller_arguments(), attempt.container), None
         try:
             while controller.exit_code is None and attempt.run.address(dead=True) is None:

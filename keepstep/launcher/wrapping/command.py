@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.kept_directory import KeptDirectory
 from keepstep.config.explicit import explicit_settings
+from keepstep.config.options import scheduler_variables
 from keepstep.config.script_check import LAUNCHERS, executable_command
 from keepstep.config.settings import SETTINGS, STOP_SIGNALS, resolve
 from keepstep.errors import UsageError
@@ -75,6 +76,7 @@ def run_wrapped(
         if os.environ.get("KEEPSTEP_DISABLE") == "1" and subcommand == "run":
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             os.execvp(command[0], command)
+        _hide_spare_nodes(subcommand, settings)
         with tempfile.TemporaryDirectory(prefix="keepstep-command-", ignore_cleanup_errors=True) as folder:
             context = WrapperContext(
                 subcommand=subcommand,
@@ -96,6 +98,15 @@ def run_wrapped(
                     lock.write("exited")
     except OSError as error:
         raise UsageError(f"cannot run {words[0]}: {error.strerror}") from None
+
+
+def _hide_spare_nodes(subcommand: str, settings: Mapping[str, Any]) -> None:
+    """Give the command the ranks' counts, since a shell script may compute a batch size from them."""
+    shared = scheduler_variables(subcommand, settings, os.environ).for_nodes(settings["nnodes"].most)
+    for name in shared.keys() & os.environ.keys():
+        # The job that the command starts finds its spare nodes through the step's variables.
+        if not name.startswith("SLURM_STEP"):
+            os.environ[name] = shared[name]
 
 
 def _flags(given: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, str]:

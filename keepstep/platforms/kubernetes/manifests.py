@@ -31,6 +31,7 @@ from keepstep.platforms.kubernetes.options import (
     check_checkpoint_volume,
 )
 from keepstep.platforms.kubernetes.pod_merge import drop_contradicted_defaults, merged, shared_with_controller
+from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
 
 Manifest = dict[str, Any]
 
@@ -272,6 +273,7 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
         "KEEPSTEP_JOIN_TIMEOUT": PATIENCE,
         "KEEPSTEP_ISOLATION_TIMEOUT": PATIENCE,
         "USER": "keepstep",  # torch needs a user name, and the image may have none for this UID
+        SCHEDULER_VARIABLE: SchedulerVariables(strides=dict.fromkeys(_index_variables(pods), 1)).encode(),
     }
     if pods.service_account:  # the `kubernetes` health source works if the account may read nodes
         defaults["NODE_NAME"] = "$(POD_NODE)"
@@ -321,6 +323,17 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
         "podReplacementPolicy": "TerminatingOrFailed",
         "template": _customised(template, pods, NODE, requests),
     }
+
+
+def _index_variables(pods: PodOptions) -> list[str]:
+    """Return the variables that hold a node pod's index. Ranks get their GROUP_RANK there instead."""
+    names = ["JOB_COMPLETION_INDEX"]
+    [container] = pods.templates.get(NODE, {}).get("spec", {}).get("containers", [{}])
+    for variable in container.get("env") or ():
+        is_copy = variable.get("value") in [f"$({name})" for name in names]
+        if is_copy or "batch.kubernetes.io/job-completion-index" in str(variable.get("valueFrom")):
+            names.append(variable["name"])
+    return names
 
 
 def _customised(

@@ -1,4 +1,4 @@
-"""torchrun's rank variables in a worker that was started without a rank.
+"""torchrun's rank variables, and a scheduler's node numbers, in a worker that was started without a rank.
 
 A script must never keep a provisional value, so reads of these variables through `os.environ` are intercepted:
 
@@ -11,6 +11,7 @@ This module is loaded before the script and must not import torch.
 from __future__ import annotations
 
 import contextlib
+import json
 import mmap
 import os
 import sys
@@ -19,15 +20,26 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from keepstep.core.state.launch import NODE_STRIDES_VARIABLE
 from keepstep.exit_codes import EXIT_RANK_READ
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.inputs.placement_variables import node_numbers
 from keepstep.worker.process import local_rank
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
-RANK_VARIABLES = frozenset({"RANK", "GROUP_RANK", "ROLE_RANK", "LOCAL_RANK"})
+_TORCHRUN_VARIABLES = frozenset({"RANK", "GROUP_RANK", "ROLE_RANK", "LOCAL_RANK"})
 _MAPPING_MODULES = ("os", "collections.abc", "_collections_abc", __name__)
+
+
+def rank_variables() -> frozenset[str]:
+    """Return the names of the variables that depend on the rank, in a process that was started without one."""
+    return _TORCHRUN_VARIABLES.union(_node_strides())
+
+
+def _node_strides() -> dict[str, int]:
+    return dict(json.loads(os.environ.get(NODE_STRIDES_VARIABLE, "{}")))
 
 
 class _PendingRank:
@@ -40,6 +52,8 @@ class _PendingRank:
         keep_local_rank: bool,
         on_other_device: Callable[[int, int, int], bool] | None = None,
     ) -> None:
+        self.names = rank_variables()
+        self.node_strides = _node_strides()
         self.session: Session | None = None
         self.provisional: int | None = None
         self.final: int | None = None
@@ -71,11 +85,16 @@ class _PendingRank:
                     _exit_as_spare(self.session, name)
                 self.finalize(self.provisional)
 
+    def export(self, rank: int) -> None:
+        _export(rank)
+        for name, value in node_numbers(self.node_strides, rank // ranks_per_node()).items():
+            os._Environ.__setitem__(os.environ, name, value)
+
     def finalize(self, rank: int) -> None:
         """Set all variables to their final values."""
         if self.final is not None:
             return
-        _export(rank)
+        self.export(rank)
         wanted = rank % ranks_per_node()
         if wanted != self._slot and not local_rank_is_virtual():
             accepts = self._on_other_device
@@ -119,7 +138,7 @@ class _GuardedEnviron(os._Environ):
     """
 
     def __getitem__(self, name: str) -> str:
-        if name in RANK_VARIABLES and _pending is not None and _pending.final is None:
+        if _pending is not None and name in _pending.names and _pending.final is None:
             if _package(_caller()) != "keepstep":
                 _pending.before_read(name)
             elif name == "LOCAL_RANK":  # Keepstep is selecting its device
@@ -130,10 +149,15 @@ class _GuardedEnviron(os._Environ):
         if name == "CUDA_VISIBLE_DEVICES" and _pending is not None:
             # A script that copies LOCAL_RANK here means its own device, not the lost worker's.
             value = _pending.own_device.get(value, value)
-        super().__setitem__(name, value)
+        _before_change(name)
+        os._Environ.__setitem__(self, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        _before_change(name)
+        os._Environ.__delitem__(self, name)
 
     def __contains__(self, name: object) -> bool:
-        if name in RANK_VARIABLES and _pending is not None and _pending.final is None:
+        if _pending is not None and name in _pending.names and _pending.final is None:
             return True
         return super().__contains__(name)
 
@@ -141,9 +165,15 @@ class _GuardedEnviron(os._Environ):
         if _pending is not None and _pending.final is None:
             # Libraries copy the environment for subprocesses all the time, even on import.
             if _is_library(_caller()):
-                return (name for name in super().__iter__() if name not in RANK_VARIABLES)
+                return (name for name in super().__iter__() if name not in _pending.names)
             _pending.before_read("RANK")
         return os._Environ.__iter__(self)
+
+
+def _before_change(name: str) -> None:
+    """Scripts change Slurm's variables to steer a library. The rank's values must not overwrite that later."""
+    if _pending is not None and name in _pending.node_strides and _pending.final is None:
+        _pending.before_read(name)
 
 
 def _caller() -> FrameType:
@@ -222,10 +252,15 @@ def await_final() -> None:
 def recording_rank_reads() -> Iterator[set[str]]:
     """Collect the packages, other than torch, that look up a rank variable within the block."""
     packages: set[str] = set()
+    names = rank_variables()
 
     class Recording(os._Environ):
+        def __iter__(self) -> Iterator[str]:
+            # A copy of the whole environment must not count as a lookup.
+            return (name for name in super().__iter__() if name not in names)
+
         def __getitem__(self, name: str) -> str:
-            if name in RANK_VARIABLES and (package := _package(_caller())) != "torch":
+            if name in names and (package := _package(_caller())) != "torch":
                 packages.add(package)
             return str(super().__getitem__(name))
 
@@ -262,7 +297,7 @@ def set_rank_environment(rank: int, *, provisional: bool = False) -> None:
             _exit_as_spare(pending.session, "RANK")
     if provisional:
         pending.provisional = rank
-        _export(rank)
+        pending.export(rank)
         return
     pending.finalize(rank)
     if pending.warning:

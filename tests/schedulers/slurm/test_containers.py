@@ -55,7 +55,7 @@ def test_replacement_for_a_drained_node_gets_the_container_setup_and_gpus(
     (folder / "exit").touch()
     assert job.wait_for_end() == "COMPLETED", job.output()
     seen = json.loads((folder / "seen-1").read_text())
-    assert seen == [True, None, False, ["shard"], "n1", "0,1", str(GPUS), "2"]
+    assert seen == [True, None, False, ["shard"], "n1", "0,1", str(GPUS), "1"]
 
 
 def test_job_in_containers_ends_like_its_baseline_after_failures_and_a_preemption(

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
+from keepstep.agent.workers.environment import worker_environment
 from keepstep.cli.main import run
 from keepstep.config.options import resolve_agent_options
 from keepstep.launcher.kubernetes.agent import in_pod
+from tests.unit.agent.test_config_and_environment import PLACE, spec
 
 SUBMIT = ("submit", "kubernetes", "--image", "train:1")
 
@@ -222,3 +225,18 @@ def test_bad_template_is_one_error(
     assert run([*SUBMIT, f"--pod-template={tmp_path}/pod.yaml", "t.py"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
+
+
+def test_rank_gets_its_group_rank_as_the_pods_index(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    index = {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
+    own = [{"name": "INDEX", "valueFrom": {"fieldRef": index}}, {"name": "SHARD", "value": "$(INDEX)"}]
+    template = tmp_path / "pod.yaml"
+    template.write_text(yaml.safe_dump({"spec": {"containers": [{"name": "node", "env": own}]}}))
+    found = printed(capsys, "--nodes=2", f"--pod-template={template}", "t.py")
+    names = ("JOB_COMPLETION_INDEX", "INDEX", "SHARD")
+    [agent] = pod(found["nodes"])["containers"]
+    spare_pod = {entry["name"]: entry.get("value", "") for entry in agent["env"]} | dict.fromkeys(names, "2")
+    seen = worker_environment(spec(world_size=2, ranks_per_node=1), replace(PLACE, rank=1), "", spare_pod)
+    assert [seen[name] for name in names] == ["1", "1", "1"]
