@@ -33,12 +33,12 @@ from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.store import GenerationStore
-from keepstep.agent.tasks import TaskSet
+from keepstep.agent.tasks import TaskSet, tick
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.watchdog.stalls import StallRequests
 from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.worker_service import WorkerService
-from keepstep.agent.workers import cleanup, procfs
+from keepstep.agent.workers import cleanup, procfs, stale_locks
 from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
@@ -197,6 +197,7 @@ class Agent:
                 watch_health(self._config.health, self._health_filter.submit),
                 self._controller.fail_after_outage(self._config.max_outage_s),
                 self._follower.run(),
+                self._remove_stale_locks(),
             ):
                 self._tasks.spawn(work)
             await self._tasks.wait_ended()
@@ -452,6 +453,13 @@ class Agent:
         # Report the exit first, then print the last lines. The job's Stop message cannot overtake them,
         # because it is handled by this same event loop.
         self._console_router.ended(worker.number, failed=failed)
+
+    async def _remove_stale_locks(self) -> None:
+        """Poll, because the agent does not see the exits of drills and of its workers' children."""
+        while True:
+            await tick(stale_locks.SWEEP_INTERVAL_S)
+            if (segments := self._dirs.segments) is not None and stale_locks.notes_of_dead(segments):
+                await asyncio.to_thread(stale_locks.sweep, segments)
 
     # ---- shutdown ----
 

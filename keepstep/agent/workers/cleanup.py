@@ -18,7 +18,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from keepstep.agent.workers import procfs
+from keepstep.agent.workers import procfs, stale_locks
 from keepstep.inputs.temporary_space import with_room_first
 from keepstep.wire.identity import pid_scope
 
@@ -100,8 +100,9 @@ def link_socket_dir(socket_dir: Path, segment_dir: Path) -> None:
 def remove(folder: Path) -> None:
     """Remove an agent's directory, and the job's parent directory once it is empty.
 
-    Also removes the semaphores of spawned DataLoader workers, which a killed worker leaves behind.
+    Also removes the semaphores of spawned DataLoader workers and the locks in caches, which killed workers leave.
     """
+    stale_locks.sweep(folder)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.parent.name.startswith(PREFIX):
         for semaphore in SHARED_MEMORY.glob(f"sem.{folder.parent.name}-{folder.name}-????????"):
