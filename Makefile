@@ -87,7 +87,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
+	soak soak-gpu soak-world fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
 	cuda-legacy pythons torch plain gate extended newest all)
 
 help:
@@ -117,6 +117,7 @@ help:
 	@echo "make docs    update the generated reference and build the manual in build/site"
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make soak-gpu  $(SOAK_FAULTS) faults of GPU clusters, on the stub (SOAK_FAULTS=n SEED=n)"
+	@echo "make soak-world  78 faults, between which files and machines change (root; JOBS='0 3' CHANGES='tmp data' SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
@@ -295,6 +296,10 @@ soak: venv
 soak-gpu: venv-cuda
 	$(CUDA_VENV)/bin/python -m tests.cuda.stub -m tests.chaos.campaign --profile gpu --faults $(SOAK_FAULTS) --rounds 12 \
 	  $(if $(SEED),--seed $(SEED))
+
+soak-world: venv
+	$(RUN)/python -m tests.chaos.campaign --profile world --job $(or $(JOBS),0 1 2 3 4 5) \
+	  $(if $(CHANGES),--changes $(CHANGES)) $(if $(SEED),--seed $(SEED))
 
 fuzz: venv
 	KEEPSTEP_FUZZ=$(FUZZ_INPUTS) $(RUN)/python -m pytest tests/unit/wire/test_fuzz.py -n 3 --timeout 0

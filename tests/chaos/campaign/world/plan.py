@@ -1,0 +1,52 @@
+"""Draw the changes and faults of a job from a seed."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Collection
+from dataclasses import dataclass
+
+RANKS = 2
+JOBS = tuple(itertools.product(("own_loop", "with_trainer", "with_lightning"), ("ddp", "fsdp")))
+EDITS = ("module", "script", "config")
+#: These must cost no step and change no weight.
+HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "uptime", "preemption")
+#: The status must name these. The weights may differ afterwards, so they come last.
+NAMED = ("upgrade", "data")
+CHANGES = (*HARMLESS, *NAMED)
+
+
+@dataclass(frozen=True)
+class WorldRound:
+    """A change, and the rank that fails after it."""
+
+    change: str
+    rank: int
+
+
+@dataclass(frozen=True)
+class WorldJobPlan:
+    script: str
+    parallel: str
+    rounds: tuple[WorldRound, ...]
+
+    @property
+    def changes(self) -> list[str]:
+        return [planned.change for planned in self.rounds]
+
+    def __str__(self) -> str:
+        return f"{self.script}, {self.parallel}: {' '.join(self.changes)}"
+
+
+def draw(seed: int, number: int, rounds: int, changes: Collection[str] = CHANGES) -> WorldJobPlan:
+    """Return job `number`, with each of `changes` once, but with at most `rounds` harmless ones."""
+    generator = random.Random(f"{seed}/{number}")
+
+    def shuffled(kinds: tuple[str, ...]) -> list[WorldRound]:
+        order = generator.sample(kinds, len(kinds))
+        drawn = [WorldRound(kind, generator.randrange(RANKS)) for kind in order]
+        return [planned for planned in drawn if planned.change in changes]
+
+    script, parallel = JOBS[number % len(JOBS)]
+    return WorldJobPlan(script, parallel, (*shuffled(HARMLESS)[:rounds], *shuffled(NAMED)))

@@ -1,0 +1,95 @@
+"""A user's directory with code, a configuration, a library and data, and the changes to them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import random
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.chaos.campaign.world.plan import WorldJobPlan
+
+SCRIPTS = Path(__file__).parent / "scripts"
+LIBRARY = "campaign_losses"
+TOKENS = "tokens.bin"
+TOKENS_BYTES = 24 << 20
+START_STEP = 4  # of the checkpoint that the job starts from
+SAVE_EVERY_STEPS = 25
+# The file, the old text and the new text. Each edit would change the weights of a rank that it reached.
+EDITS = {
+    "module": ("workload.py", "hidden.tanh()", "hidden.relu()"),
+    "script": ("train.py", "0.5 * ", "-0.25 * "),
+    "config": ("config.json", '"width": 16', '"width": 24'),
+}
+
+
+class Project:
+    """The working directory of a job."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._unedited: dict[str, str] = {}
+
+    def create(self, plan: WorldJobPlan) -> None:
+        self._write("train.py", (SCRIPTS / f"{plan.script}.py").read_text())
+        self._write("workload.py", (SCRIPTS / "workload.py").read_text())
+        config = {
+            "width": 16,
+            "parallel": plan.parallel,
+            "first_save": START_STEP,
+            "save_every": SAVE_EVERY_STEPS if "rotation" in plan.changes else None,
+        }
+        self._write("config.json", json.dumps(config))
+        self.install_library(version=1)
+        self.write_data(seed=1)
+
+    def stop_at(self, step: int) -> None:
+        self._write("last-step", str(step))
+
+    def own_checkpoints(self) -> set[Path]:
+        return set(self.folder.glob("out/checkpoint-*"))
+
+    def edit(self, kind: str) -> None:
+        name, old, new = EDITS[kind]
+        text = self._unedited[name] = (self.folder / name).read_text()
+        assert text.count(old) == 1, f"{name} must contain {old!r} once"
+        self._write(name, text.replace(old, new))
+
+    def undo_edits(self) -> None:
+        while self._unedited:
+            self._write(*self._unedited.popitem())
+
+    def install_library(self, version: int) -> None:
+        for old in self.folder.glob("site-packages/*"):
+            shutil.rmtree(old)
+        source = (
+            f'import torch\n__version__ = "{version}.0"\n'
+            f"def loss(x, y):\n    return torch.nn.functional.smooth_l1_loss(x, y, beta=1 / {version})\n"
+        )
+        info = f"site-packages/{LIBRARY}-{version}.0.dist-info"
+        self._write(f"site-packages/{LIBRARY}/__init__.py", source)
+        self._write(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {LIBRARY}\nVersion: {version}.0\n")
+        self._write(f"{info}/RECORD", f"{LIBRARY}/__init__.py,,\n")
+
+    def write_data(self, seed: int) -> None:
+        self._write(f"data/{TOKENS}", random.Random(seed).randbytes(TOKENS_BYTES))
+
+    @contextlib.contextmanager
+    def without_data(self) -> Iterator[None]:
+        """Take the data's directory away. The ranks keep their maps, but no setup can open it."""
+        away = (self.folder / "data").rename(self.folder / "data-away")
+        try:
+            yield
+        finally:
+            away.rename(self.folder / "data")
+
+    def _write(self, name: str, content: str | bytes) -> None:
+        """Replace a file as editors, git and rsync do."""
+        path = self.folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        draft = path.with_suffix(".draft")
+        draft.write_bytes(content.encode() if isinstance(content, str) else content)
+        shutil.chown(draft, self.folder.stat().st_uid)
+        draft.replace(path)

@@ -1,0 +1,266 @@
+"""Run one job whose files and machines change between faults, and check it against torchrun.
+
+A job passes if it exits with code 0, loses no step, and has the baseline's weights after every step. Only a fault
+after a change that the status has named may alter the weights, and its incident must not be `bit_exact`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.errors import KeepstepError
+from keepstep.ledger.incidents import read_incidents
+from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
+from tests.chaos.campaign.world.allocation import Allocation
+from tests.chaos.campaign.world.plan import EDITS, RANKS, WorldJobPlan, WorldRound
+from tests.chaos.campaign.world.project import LIBRARY, START_STEP, TOKENS, Project
+from tests.support.job import KEEPSTEP, spawn
+from tests.support.users import give_to_user
+
+SETTLING_STEPS = 3
+NOTICE_STEPS = 10  # the last step must be one that no rank has reached
+PREEMPTIONS = 2
+OUTAGE_S = 30.0
+REPAIR_S = 8.0  # what Keepstep gets to make its files again after a cleanup
+
+
+class WorldCampaign:
+    """One job. `totals` counts its faults, and by change those that passed."""
+
+    def __init__(
+        self, plan: WorldJobPlan, folder: Path, totals: Counter[str], log: Callable[[str], object]
+    ) -> None:
+        self._plan = plan
+        self._folder = folder
+        self._totals = totals
+        self._log = log
+        self._project = Project(folder / "project")
+        self._baseline = Project(folder / "baseline")
+        self._allocations: list[Allocation] = []
+        self._exact_until: int | None = None  # the last step before the first fault after a named change
+
+    @property
+    def _job(self) -> Allocation:
+        return self._allocations[-1]
+
+    def run(self) -> None:
+        """Raise AssertionError if the job fails a check."""
+        self._baseline.create(self._plan)
+        _torchrun(self._baseline, START_STEP)
+        shutil.copytree(
+            self._baseline.folder,
+            self._project.folder,
+            ignore=shutil.ignore_patterns("last-step", "torchrun.txt", "__pycache__"),
+        )
+        give_to_user(self._folder)
+        try:
+            self._launch()
+            # Without a drill, no incident would be `bit_exact`, whatever had changed.
+            self._until(lambda: self._job.status()["verification"]["verified"], "a drill to pass")
+            for planned in self._plan.rounds:
+                self._play(planned)
+            last_step = max(self._steps()) + NOTICE_STEPS
+            self._project.stop_at(last_step)
+            assert self._job.exit_codes() == [0, 0], self._job.output
+        finally:
+            for allocation in self._allocations:
+                allocation.close()
+        self._compare(last_step)
+
+    # ---- the changes ----
+
+    def _play(self, planned: WorldRound) -> None:
+        change = planned.change
+        if change == "preemption":
+            for _ in range(PREEMPTIONS):
+                self._preempt()
+            return
+        self._spare()
+        if change == "uptime":
+            self._fault(change, self._rank_apart_from_spare(planned.rank), self._migrate)
+            self._fault(change, self._rank_apart_from_spare(planned.rank), self._kill)
+            return
+        if change == "rotation":
+            before = self._until(self._project.own_checkpoints, "a checkpoint of the script")
+            self._until(lambda: not before & self._project.own_checkpoints(), "a rotation")
+        elif change in EDITS:
+            self._project.edit(change)
+            self._renew_spare()
+        elif change in ("shm", "tmp"):
+            self._job.clean("/dev/shm" if change == "shm" else "/tmp")
+            time.sleep(REPAIR_S)
+        elif change == "upgrade":
+            self._project.install_library(version=2)
+            self._renew_spare()
+            self._await_naming(LIBRARY)
+        elif change == "data":
+            self._project.write_data(seed=2)
+            self._await_naming(TOKENS)
+        self._fault(change, planned.rank, self._kill_in_outage if change == "outage" else self._kill)
+
+    def _renew_spare(self) -> None:
+        """Replace the spare, which has read its code before the change."""
+        old = self._spare()
+        os.kill(old["pid"], signal.SIGKILL)
+        self._until(lambda: self._spare()["worker"] != old["worker"], "a new spare")
+
+    def _await_naming(self, name: str) -> None:
+        self._until(lambda: name in json.dumps(self._job.status()), f"the status to name {name}")
+        if self._exact_until is None:
+            self._exact_until = min(self._steps())
+
+    # ---- the faults ----
+
+    def _fault(self, change: str, rank: int, inject: Callable[[int], None]) -> None:
+        self._spare()
+        began_s = time.monotonic()
+        known = len(read_incidents(self._job.run_dir))
+        self._totals.update(faults=1)
+        inject(rank)
+        self._until(lambda: self._job.status()["incidents"] > known, f"an incident ({change})")
+        self._settle(f"the recovery ({change})")
+        incidents = read_incidents(self._job.run_dir)
+        outcome = ", ".join(map(_describe, incidents[known:]))
+        self._log(f"  {change}, rank {rank}: {outcome}, {time.monotonic() - began_s:.0f} s")
+        # The earlier ones include any that the change has caused by itself.
+        for incident in incidents:
+            assert not incident["steps_lost"] and incident["resolution"] != "rollback", incident
+            assert self._exact_until is not None or not incident.get("inexact_reason"), incident
+        if self._exact_until is not None:
+            assert not any(incident["bit_exact"] for incident in incidents[known:]), incidents[known:]
+        self._totals.update([f"after {change}"])
+
+    def _kill(self, rank: int) -> None:
+        os.kill(self._ranks()[rank]["pid"], signal.SIGKILL)
+
+    def _kill_in_outage(self, rank: int) -> None:
+        with self._project.without_data():
+            self._kill(rank)
+            time.sleep(OUTAGE_S)
+
+    def _migrate(self, rank: int) -> None:
+        command = [*KEEPSTEP, "migrate", "--rank", str(rank), "--run", str(self._job.run_dir)]
+        done = subprocess.run([*command, "--wait", str(LIMIT_S)], capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def _preempt(self) -> None:
+        """Stop the job, and resume it on other nodes."""
+        began_s = time.monotonic()
+        self._project.undo_edits()  # a resume would report them
+        self._totals.update(faults=1)
+        self._job.process.terminate()
+        assert self._job.exit_codes()[0] == 128 + signal.SIGTERM, self._job.output
+        self._job.close()
+        stopped = read_results(self._project.folder, RANKS)[0]
+        self._launch()
+        checkpoints = self._job.status()["checkpoints"]
+        step, _ = read_results(self._project.folder, RANKS)[0][len(stopped)]
+        self._log(f"  preemption: resumed at step {step}, {time.monotonic() - began_s:.0f} s")
+        assert checkpoints["resumes"] and not checkpoints["steps_lost"], checkpoints
+        assert step >= stopped[-1][0], f"the job had reached step {stopped[-1][0]}"
+        self._totals.update(["after preemption"])
+
+    # ---- the job's state ----
+
+    def _launch(self) -> None:
+        self._allocations.append(Allocation(self._folder, len(self._allocations)))
+        self._job.start(self._project.folder, _environment(self._project))
+        self._settle("the start")
+
+    def _settle(self, what: str) -> None:
+        """Wait until the job trains with all its copies."""
+
+        def is_healthy() -> bool:
+            status = self._job.status()
+            return (
+                status["state"] == "running"
+                and (status["incident"] or {}).get("state") != "open"
+                and status["protection"]["on"]
+                and not status["unkept_ranks"]
+                and not (status["mirrors"] or {}).get("uncovered_ranks")
+            )
+
+        self._until(is_healthy, what)
+        target = max(self._steps()) + SETTLING_STEPS
+        self._until(lambda: min(self._steps()) >= target and is_healthy(), f"steps after {what}")
+
+    def _spare(self) -> dict:
+        """Wait for a ready spare, and return its row of the status."""
+        return self._until(
+            lambda: next((row for row in self._job.status()["workers"] if row["state"] == "warm"), None),
+            "a spare",
+        )
+
+    def _ranks(self) -> dict[int, dict]:
+        return {row["rank"]: row for row in self._job.status()["workers"] if row["state"] == "playing"}
+
+    def _rank_apart_from_spare(self, preferred: int) -> int:
+        node = self._spare()["node"]
+        apart = [rank for rank, row in self._ranks().items() if row["node"] != node]
+        return preferred if preferred in apart else apart[0]
+
+    def _steps(self) -> list[int]:
+        return [lines[-1][0] for lines in read_results(self._project.folder, RANKS)]
+
+    def _until(self, reached, what: str):
+        # There is no status before the controller has started.
+        return self._job.until(reached, what, poll_s=POLL_S, ignoring=(KeepstepError,))
+
+    def _compare(self, last_step: int) -> None:
+        assert self._steps() == [last_step] * RANKS, f"ended at {self._steps()} instead of {last_step}"
+        exact_until = self._exact_until or last_step
+        _torchrun(self._baseline, exact_until)
+        expected = read_results(self._baseline.folder, RANKS)
+        for rank, lines in enumerate(read_results(self._project.folder, RANKS)):
+            wrong = set(expected[rank]) ^ {(step, digest) for step, digest in lines if step <= exact_until}
+            assert not wrong, f"rank {rank} differs from the baseline: {sorted(wrong)[:2]}"
+        self._totals.update(jobs=1, identical=1)
+        rest = "" if self._exact_until is None else f", and {last_step - exact_until} after a named change"
+        self._log(f"  identical: {exact_until} steps{rest}")
+
+
+def _describe(incident: dict) -> str:
+    label = "inexact" if incident.get("inexact_reason") else "unverified"
+    return f"{incident['resolution']} ({'bit_exact' if incident['bit_exact'] else label}), {incident['steps_lost']} lost"
+
+
+def _environment(project: Project) -> dict[str, str]:
+    """Return a user's variables. They have none of the tests' settings, so processes start as a user's do."""
+    return {
+        "PATH": os.environ["PATH"],
+        "HOME": str(project.folder),
+        "USER": "campaign",
+        "PYTHONPATH": f"{project.folder / 'site-packages'}:{Path(__file__).parents[4]}",
+        "CUDA_VISIBLE_DEVICES": "",
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "HF_HUB_OFFLINE": "1",
+    }
+
+
+def _torchrun(project: Project, last_step: int) -> None:
+    project.stop_at(last_step)
+    # fmt: off
+    command = [
+        sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
+        "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", "train.py",
+    ]
+    # fmt: on
+    console = project.folder / "torchrun.txt"
+    with spawn(command, console, _environment(project), cwd=project.folder) as process:
+        try:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(LIMIT_S)
+        finally:
+            process.terminate()  # torchrun then ends its workers
+    assert process.returncode == 0, f"torchrun failed:\n{console.read_text()}"
