@@ -27,7 +27,7 @@ PRIVATE_FOLDERS = ("/tmp", "/dev/shm")
 def require_namespaces() -> None:
     probe = ["unshare", "--mount", "--time", "true"]
     if os.geteuid() != 0 or subprocess.run(probe, capture_output=True, timeout=LIMIT_S).returncode:
-        skip_or_fail("util-linux", "needs root, with mount and time namespaces")
+        skip_or_fail("mount", "needs root, with mount and time namespaces")
 
 
 class Allocation(Job):

@@ -115,7 +115,10 @@ class WorldCampaign:
         self._until(lambda: self._spare()["worker"] != old["worker"], "a new spare")
 
     def _await_naming(self, name: str) -> None:
-        self._until(lambda: name in json.dumps(self._job.status()), f"the status to name {name}")
+        # The incident of an outage may name the same file.
+        self._until(
+            lambda: name in json.dumps({**self._job.status(), "incident": None}), f"the status to name {name}"
+        )
         if self._exact_until is None:
             self._exact_until = min(self._steps())
 
