@@ -31,3 +31,4 @@ EXIT_CHECK_FAILED = 80  # a spare failed its check, and no controller stopped it
 EXIT_RESTART_IN_PLACE = 81  # a survivor cannot replay its collectives, and is restarted on its own slot
 EXIT_RANK_READ = 83  # a hot spare exits instead of giving its script a provisional rank variable
 EXIT_SANDBOX_REMOVED = 84  # a cleanup has removed the scratch space of a spare
+EXIT_OUTDATED = 85  # a spare has read another version of a file than the ranks, which a new one will not

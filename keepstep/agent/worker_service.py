@@ -26,6 +26,7 @@ from keepstep.errors import WireError
 from keepstep.wire.messages import (
     ExitReasonReceived,
     Fetch,
+    Fetched,
     Hello,
     JobSpec,
     PrestartSuccessor,
@@ -125,6 +126,10 @@ class WorkerService:
                 self._send(message)
             case _:
                 raise WireError(f"{type(message).__name__} is not a valid message from a worker")
+
+    def fetch(self, request: Fetch, answer: Callable[[Fetched], None]) -> None:
+        """Look up a replay log, which does not depend on who asks."""
+        self._peers.fetch(-1, request, answer)
 
     def _validate(self, worker: int, message: Any) -> None:
         """Raise WireError if the message is implausible or this worker may not send it."""

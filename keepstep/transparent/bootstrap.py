@@ -19,7 +19,7 @@ from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.patching.imports import when_imported
 from keepstep.patching.patches import Patches
-from keepstep.transparent import launch, spare
+from keepstep.transparent import launch, sandbox, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.integrations import catalog
@@ -110,6 +110,7 @@ def run(command: Sequence[str]) -> None:
     elif "RANK" not in os.environ:
         rank_environment.guard_rank_variables(spare_start.wait_for_rank)
     if role != "spare":  # a replacement finds the inputs in its rank's record
+        sandbox.record_inputs()
         input_recorder.begin(command)
     install()
     script_runner.run(command, on_end=_on_script_end)

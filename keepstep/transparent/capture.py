@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import json
 import sys
 import traceback
 from collections import Counter
@@ -22,11 +21,12 @@ from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.sandbox.recorder import file_time_ns
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.interpreter.stack import Stack
-from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 from keepstep.worker.process import input_recorder
 from keepstep.worker.process.devices import has_current_context
@@ -184,7 +184,10 @@ class ScriptState:
 class RouteTracker:
     """Builds a live rank's records, and keeps the waypoints that a warm-up would need."""
 
-    def __init__(self, collectives: Collectives, *, keeps_first_heaps: bool = False) -> None:
+    def __init__(
+        self, collectives: Collectives, inputs: RankInputs | None = None, *, keeps_first_heaps: bool = False
+    ) -> None:
+        self._inputs = inputs
         self._collectives = collectives
         self._keeps_first_heaps = keeps_first_heaps
         self._route = WarmupRoute()
@@ -215,7 +218,6 @@ class RouteTracker:
                 setup_results=results,
                 files=files,
                 inputs=input_recorder.encoded(),
-                sources=json.dumps(source_checksums()).encode(),
                 sites=(state.site,),
                 native=captured.native,
             )
@@ -224,6 +226,8 @@ class RouteTracker:
         if new_site and self._keeps_first_heaps and state.heap:
             heaps = {**route.first_heaps, state.site: without_data(state.heap)}
             route = dataclasses.replace(route, first_heaps=heaps)
+        if self._inputs is not None:
+            route = self._with_inputs(route, self._inputs)
         problems = captured.problems
         if unbuildable := captured.native - route.native:
             problems += (_unbuildable(min(unbuildable), len(route.waypoints)),)
@@ -231,6 +235,14 @@ class RouteTracker:
         self._route, self._previous = route, state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
         return CommitRecord(state, route), problems + ((unreachable,) if unreachable else ())
+
+    def _with_inputs(self, route: WarmupRoute, inputs: RankInputs) -> WarmupRoute:
+        process_inputs().end_segment(is_waypoint=len(route.waypoints) > len(self._route.waypoints))
+        files = inputs.completed(route.files)
+        held_files = process_inputs().held.page()
+        if files is route.files and held_files is route.held_files:
+            return route
+        return dataclasses.replace(route, files=files, held_files=held_files)
 
     def _can_add_waypoint(self) -> bool:
         return self._previous is not None and len(self._route.waypoints) < MAX_WAYPOINTS

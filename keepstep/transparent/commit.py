@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import sys
 import time
 import traceback
@@ -29,6 +30,7 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
 from keepstep.transparent.tensors.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
@@ -117,6 +119,7 @@ class CommitCoordinator:
         store: RecordStore,
         mirror: TransparentMirror,
         census: Census,
+        inputs: RankInputs,
         drills: DrillSource,
         saver: SnapshotCheckpointer,
         faults: Faults,
@@ -127,7 +130,10 @@ class CommitCoordinator:
         self._collectives = script.collectives
         self._recovery = recovery
         self._store = store
-        self._files = FileJournal(session, store, RECORD_CHECK, on_full=census.withhold)
+        self._files = FileJournal(
+            session, store, RECORD_CHECK, on_full=census.withhold, on_write=inputs.note_write
+        )
+        self._inputs = inputs
         self._mirror = mirror
         self._unreplicated: list[Problem] = []  # found by the last capture
         self._census = census
@@ -138,7 +144,7 @@ class CommitCoordinator:
         self._reports = ReportWriter(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._nan_watch = NanWatch(session, self._parameters)
-        self._routes = RouteTracker(script.collectives, keeps_first_heaps=session.checkpoints.enabled)
+        self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)
         self._is_in_setup = False  # all commit points so far were empty updates
         self._uses_barriers = True
         self._is_paused = False  # the last commit point had no capture, because the job is unprotected
@@ -171,6 +177,8 @@ class CommitCoordinator:
         lineage = self._session.machine.lineage
         self._rate_report = rate_report
         backward_loss.recorder.end_step(waits_for_gpu=False)  # that of the warm-up, which is not reported
+        route = dataclasses.replace(record.route, files=self._inputs.completed(record.route.files))
+        record = dataclasses.replace(record, route=route)
         self._routes.resume(record)
         self._census.restored(record.state.step)
         if reason := self._script.heap.assumptions.unverified:
@@ -330,6 +338,7 @@ class CommitCoordinator:
         if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:
                 self._store.mark_committed()
+                self._inputs.start()
                 self._check_record()
                 self._check_copies()
                 self._drills.committed(record)
@@ -352,6 +361,7 @@ class CommitCoordinator:
 
     def _stop_barriers(self, if_misaligned: str) -> None:
         self._uses_barriers = False
+        self._inputs.stop()
         self._mirror.close()
         if self._collectives.misaligned:
             self._session.unsupported(if_misaligned)

@@ -65,6 +65,7 @@ def main() -> None:
     launch.begin(command)
     catalog.declare()
     sandbox.enter()
+    sandbox.fetch_history(rank)
     guard.install(functools.partial(_stop_before_contact, reporter), is_drill=True)
     PrivatePorts(only_if_taken=False)
     catalog.watch()

@@ -64,9 +64,9 @@ class WarmupRoute:
 
     Attributes:
         setup_results: The results of the collectives before the first commit point.
-        files: Which files the job had created by then, for the sandbox.
+        files: The sandbox's encoded `History`: which files the job had created by then, and what it has read.
         inputs: The encoded `SetupInputs` that are in effect, if the job saves checkpoints.
-        sources: `source_checksums` at that commit point, as JSON.
+        held_files: The versions of the files that the rank has open or mapped now, as JSON.
         sites: All sites so far.
         native: The most process-local objects of each type in any snapshot since the last new site.
         first_heaps: The heap at the first commit point of each site, for a resume with changes. Empty without checkpoints.
@@ -74,7 +74,7 @@ class WarmupRoute:
 
     setup_results: bytes = b""
     files: bytes = b""
-    sources: bytes = b"{}"
+    held_files: bytes = b"{}"
     inputs: bytes = b""
     waypoints: tuple[Waypoint, ...] = ()
     sites: tuple[str, ...] = ()
@@ -117,7 +117,7 @@ class RecordCodec:
                 [_pack_state(one.start, pages), pages.add(one.results), one.leads_to]
                 for one in route.waypoints
             ],
-            "sources": pages.add(route.sources),
+            "held_files": pages.add(route.held_files),
             "sites": route.sites,
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
@@ -190,7 +190,7 @@ class RecordCodec:
             setup_results=pages[contents["setup"]],
             files=pages[contents["files"]],
             inputs=pages[contents["inputs"]] if "inputs" in contents else b"",
-            sources=pages[contents["sources"]] if "sources" in contents else b"{}",
+            held_files=pages[contents["held_files"]] if "held_files" in contents else b"{}",
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
             native=Counter(contents.get("native_by_name", {})),

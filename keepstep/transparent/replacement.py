@@ -7,14 +7,12 @@ replica, or has them rebuilt from the rank's mirror.
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Callable
 from typing import NoReturn
 
 from torch.optim import Optimizer
 
 from keepstep.core.events import RestoreFailed
-from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
@@ -26,16 +24,19 @@ from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.migration import TransparentMigrationTarget
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
-from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
-from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.tensors.rebuild import exceeds_replica
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.worker.session.recovery_steps import report_inexact, report_received
+
+MAX_LISTED = 3
 
 
 class Replacement:
@@ -73,6 +74,8 @@ class Replacement:
     def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
         session = self._session
+        if other_inputs := list_reasons(process_inputs().check.differences(), MAX_LISTED):
+            reason = f"{reason[:1500]}; {other_inputs}"
         session.link.deliver(
             RestoreFailed(worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry)
         )
@@ -92,13 +95,7 @@ class Replacement:
             return self._take_over(point, record)
         except RestoreError as error:
             self._session.exit_if_storage_failed(error)
-            self.fail("; ".join(filter(None, (str(error), self._edited_sources()))))
-
-    def _edited_sources(self) -> str | None:
-        """Return which files differ from those that the other ranks run."""
-        theirs = json.loads(self._newest.route.sources)
-        edited = [path for path, own in source_checksums().items() if theirs.get(path, own) != own]
-        return f"{list_names(edited)} was edited while the job ran" if edited else None
+            self.fail(str(error))
 
     def _is_near(self, record: CommitRecord) -> bool:
         """Return whether going further might pass the record before `record`, which the plan may name instead."""
@@ -122,7 +119,13 @@ class Replacement:
 
     def _take_over(self, point: CommitPoint, record: CommitRecord) -> Restored:
         session = self._session
+        if record.route.files != self._newest.route.files:  # a migration's source has gone on importing
+            sandbox.load_history(record.route.files)
+        other_inputs = list_reasons(
+            sandbox.input_differences(self._rank, record.route.held_files), MAX_LISTED
+        )
         notices = sandbox.leave()
+        process_inputs().continue_recording(History.decode(record.route.files).started_ns)
         interception.install()
         launch.end_warm_up()
         for notice in notices:
@@ -131,9 +134,7 @@ class Replacement:
         reasons: list[str] = []
         undo_changes(SegmentJournal.decode(record.journal), reasons.append)
         restored = self._warm_up.restore(point, record.state)
-        self._inexact_reason = "; ".join(
-            filter(None, (*reasons, restored.inexact_reason, self._edited_sources()))
-        )
+        self._inexact_reason = "; ".join(filter(None, (other_inputs, *reasons, restored.inexact_reason)))
         self._script.collectives.go_live()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)

@@ -18,12 +18,14 @@ from typing import Any, NoReturn
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
-from keepstep.exit_codes import EXIT_RANK_READ, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
+from keepstep.exit_codes import EXIT_OUTDATED, EXIT_RANK_READ, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
 from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
 from keepstep.transparent.preparation import IdlePreparation
+from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.wire import background
@@ -46,14 +48,17 @@ class _Spare:
         self._marker = Path(os.environ["KEEPSTEP_PAGE"]).with_name(_WAIT_AT_START)
         self._background = background.mark(self._marker.parent, background.SPARE, os.getpid())
         self._ran_ahead = False
+        self._was_supplied = False
         self._is_waiting = threading.Event()
         self._set_nvml_check = False
         self._preparation = IdlePreparation()
+        self._input_watch: SpareInputs | None = None
 
     def start(self) -> None:
         """Enter the sandbox, and return when the script may start."""
         waits = self._marker.exists()
         sandbox.enter()
+        self._was_supplied = sandbox.fetch_history()
         rank_environment.guard_rank_variables(self._wait, on_other_device=self._keep_local_rank_or_exit)
         if waits or local_rank.device_order_is_fixed():
             rank_environment.await_final()
@@ -71,26 +76,52 @@ class _Spare:
             self._give_up_running_ahead("initialized a GPU driver")
         self._exit_if_damaged()
         self._preparation.begin()
+        self._exit_if_outdated()
         rank = self._waiter.wait(self._while_idle)
         self._exit_if_damaged()
+        if process_inputs().shared is None:
+            self._exit_if_outdated()
         guard.lift()
         if self._waiter.migrating:
             sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)
         self._drills.close()
         if self._set_nvml_check:
             os.environ.pop(NVML_CHECK, None)
+        sandbox.fetch_history(rank)
         sandbox.wake(rank)
         return rank
 
     def _while_idle(self) -> None:
         self._exit_if_damaged()
         self._preparation.poll()
+        # A prestarted process has no connection, and shares its node with a rank that checks the same files.
+        if (welcome := self._waiter.welcome) is None:
+            return
+        inputs = process_inputs()
+        if self._input_watch is None:
+            worker = int(os.environ["KEEPSTEP_WORKER"])
+            self._input_watch = SpareInputs(
+                inputs, worker=worker, world_size=welcome.world_size, send=self._waiter.send
+            )
+        if self._input_watch.is_due():
+            if inputs.shared is None or self._input_watch.has_differences:
+                self._exit_if_outdated()
+            if inputs.shared is not None:
+                self._input_watch.run()
 
     def _exit_if_damaged(self) -> None:
         """Make way for a new spare, because the files that the script has written so far are gone."""
         if sandbox.is_damaged():
             self._drills.close()
             os._exit(EXIT_SANDBOX_REMOVED)
+
+    def _exit_if_outdated(self) -> None:
+        """A spare that starts during the ranks' setup has no record yet, and reads the files as they are."""
+        sandbox.fetch_history()
+        if reason := process_inputs().why_outdated(was_supplied=self._was_supplied):
+            print(f"keepstep: this spare exits, because {reason}", file=sys.stderr, flush=True)
+            self._drills.close()
+            os._exit(EXIT_OUTDATED)
 
     def _on_message(self, message: object) -> None:
         if isinstance(message, StartDrill):

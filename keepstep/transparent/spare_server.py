@@ -39,6 +39,7 @@ class _SharedImports:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
         self._leading = leading_imports(command)
+        self._started_ns = time.time_ns()
         self._environment = _initial_environment()
         self.initial_cpus = os.sched_getaffinity(0)
         self._searched_modules: set[str] = set()
@@ -55,6 +56,11 @@ class _SharedImports:
 
     def check_child(self, environment: Mapping[str, str]) -> None:
         """Raise NotForkableError unless a new interpreter with this environment would make the same imports now."""
+        from keepstep.transparent.sandbox.inputs.service import edited_module
+
+        # The child runs the ranks' version, whose first lines may differ from those that this server has read.
+        if name := edited_module(before_ns=self._started_ns):
+            raise NotForkableError(f"{name} was edited between the starts of the job and of this server")
         importlib.invalidate_caches()
         if leading_imports(self._command) != self._leading:
             raise NotForkableError("the script's first imports were edited")

@@ -29,6 +29,8 @@ from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.records import RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.replacement import Replacement
+from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.tensors import TensorState
@@ -74,6 +76,13 @@ class TransparentWorker:
         collectives = Collectives(session, tensors.peers.shards)
         tensors.inject(faults)
         script = self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
+        self._inputs = RankInputs(
+            process_inputs(),
+            worker=session.worker,
+            rank=self._rank,
+            world_size=session.world_size,
+            send=session.link.send,
+        )
         session.checks.on_disabled = self._stop_protecting
         if session.groups.observing:
             collectives.stop_logging()
@@ -102,6 +111,7 @@ class TransparentWorker:
             store=RecordStore(session, codec),
             mirror=mirror,
             census=census,
+            inputs=self._inputs,
             saver=self._saver,
             drills=self._drills,
             faults=faults,
@@ -156,6 +166,7 @@ class TransparentWorker:
 
     def _stop_protecting(self) -> None:
         self._session.groups.observing = True
+        self._inputs.stop()
         self._script.collectives.stop_logging()
 
     def _report_census(self, passed: bool, detail: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
@@ -23,6 +23,7 @@ DEADLINE_S = 1.0
 # How long to keep waiting after the first match. A live agent replies within milliseconds, a lost node never.
 GRACE_S = 0.25
 MAX_CALLS = 64
+MAX_ASKED_AT_ONCE = 8  # for the replay log of rank 0
 
 
 class StateLookup:
@@ -55,7 +56,9 @@ class StateLookup:
         search = _Search(fetch.lineage, local, set(self._records.steps(fetch.rank)))
         predecessor = next((w for w in self._announcements.rank_history(fetch.rank) if w != worker), None)
         if not search.ended(predecessor):
-            async for node, answer in self._ask_all(self._peer_request(fetch), search.successful):
+            async for node, answer in self._ask_all(
+                self._peer_request(fetch), search.successful, self._others()
+            ):
                 search.take(node, answer)
                 if search.ended(predecessor):
                     break
@@ -68,8 +71,10 @@ class StateLookup:
     async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
         data = self._replay_logs.claim(fetch.rank, whole=whole)
-        if data is None:
-            async for _, answer in self._ask_all(self._peer_request(fetch), lambda: False):
+        for nodes in self._search_order(fetch.rank):
+            if data is not None:
+                break
+            async for _, answer in self._ask_all(self._peer_request(fetch), lambda: False, nodes):
                 if answer is not None and answer.data is not None:
                     data = answer.data
                     self._replay_logs.adopt(fetch.rank, data, whole=whole)
@@ -78,6 +83,19 @@ class StateLookup:
         if data is None and self._others():
             detail = f"no replay log of rank {fetch.rank} is stored on any node"
         return Fetched(request=fetch.request, data=data, detail=detail)
+
+    def _search_order(self, rank: int) -> Iterator[Mapping[str, str]]:
+        """Yield the agents to ask for a replay log, in turns.
+
+        Every node of a transparent job needs the log of rank 0, and keeps it. Asking all would bring a copy from
+        each. So a large job first asks the store's node, which usually runs rank 0, and its backup nodes.
+        """
+        newest = self._announcements.newest
+        others = self._others()
+        if newest is not None and rank == 0 and len(others) > MAX_ASKED_AT_ONCE:
+            first = (newest.generation.store, *newest.backups_of(newest.generation.store))
+            yield {node: others[node] for node in first if node in others}
+        yield others
 
     def _peer_request(self, fetch: Fetch) -> PeerFetch:
         return PeerFetch(
@@ -97,11 +115,11 @@ class StateLookup:
         return dict(sorted(others, key=lambda item: (item[0] not in keepers, item[0])))
 
     async def _ask_all(
-        self, request: PeerFetch, satisfied: Callable[[], bool]
+        self, request: PeerFetch, satisfied: Callable[[], bool], nodes: Mapping[str, str]
     ) -> AsyncIterator[tuple[str, PeerFetched | None]]:
         """Yield each agent's reply as it arrives, or None for an agent that fails or misses the deadline."""
         deadline_s = time.monotonic() + DEADLINE_S
-        tasks = {asyncio.create_task(self._ask(peer, request)): node for node, peer in self._others().items()}
+        tasks = {asyncio.create_task(self._ask(peer, request)): node for node, peer in nodes.items()}
         waiting, in_grace = set(tasks), False
         try:
             while waiting:

@@ -1,7 +1,7 @@
 """Stores replay logs, the results of a rank's setup collectives, for the rank's replacement.
 
 The logs of this node's ranks are copied to both of its backup nodes, and again whenever one of them changes.
-Their content is opaque here.
+Their content is opaque here. In transparent mode, it is the history of the setup's inputs.
 """
 
 from __future__ import annotations

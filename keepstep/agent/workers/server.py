@@ -1,7 +1,8 @@
 """The Unix socket server for this node's workers.
 
 A connection is accepted only if it presents the job's token *and* the kernel confirms that the peer is in the
-worker's process group. `Service` handles the messages.
+worker's process group. A fetch needs only the token and the agent's user, since the token alone gives other nodes
+the same answer. `Service` handles the messages.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import hmac
 import logging
 import os
 import socket
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -21,9 +23,10 @@ from keepstep.errors import WireError
 from keepstep.wire.agent_socket import abstract_address, peer_credentials
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
+from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Fetch, Fetched, Hello
 
 HELLO_TIMEOUT_S = 10.0
+FETCH_TIMEOUT_S = 60.0
 MAX_CONNECTIONS = 1024
 # A stopped or hung worker that does not read must not fill the agent's memory.
 MAX_UNSENT_BYTES = 4 * MAX_FRAME_BYTES
@@ -60,6 +63,9 @@ class Service(Protocol):
 
     def received(self, link: WorkerConnection, message: Any) -> None:
         """Handle a message. Raises WireError if a worker may not send it."""
+
+    def fetch(self, request: Fetch, answer: Callable[[Fetched], None]) -> None:
+        """Start a lookup for a process that need not be a worker."""
 
     def protocol_violated(self, worker: int, reason: str) -> None:
         """Handle a worker that sent an invalid message."""
@@ -125,6 +131,7 @@ class WorkerSocket:
                     "store": self._serve_store,
                     "pulse": self._serve_liveness,
                     "segment": self._serve_segment,
+                    "fetch": self._serve_fetch,
                 }[hello.role]
                 await serve(hello, pid, reader, writer)
         except WireError as error:
@@ -159,7 +166,7 @@ class WorkerSocket:
             return "the token does not match this job's"
         if hello.version != PROTOCOL_VERSION:
             return f"the worker uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
-        return self._service.rejection_reason(hello, pid)
+        return None if hello.role == "fetch" else self._service.rejection_reason(hello, pid)
 
     async def _serve_control(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -193,6 +200,15 @@ class WorkerSocket:
         if path and (descriptor := self._service.segment_descriptor(os.fsdecode(path))) is not None:
             with writer.get_extra_info("socket").dup() as sock:
                 socket.send_fds(sock, [b"\0"], [descriptor])
+
+    async def _serve_fetch(
+        self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        request = decode(await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S) or b"")
+        if not isinstance(request, Fetch) or request.what != "journal":
+            raise WireError("a fetch connection may only ask for a replay log")
+        self._service.fetch(request, lambda reply: _write(writer, reply))
+        await asyncio.wait_for(reader.read(1), FETCH_TIMEOUT_S)  # the peer closes once it has the reply
 
     async def _serve_liveness(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

@@ -163,6 +163,20 @@ class LimitsNoticed(ResentEvent):
     notices: tuple[str, ...]
 
 
+@message("InputsCompared")
+class InputsCompared(ResentEvent):
+    """A rank or an idle spare has compared the files on its node with those that the ranks have read.
+
+    Attributes:
+        differences: The inputs that a warm-up there would not get. It replaces the worker's earlier result.
+        has_newer_checkpoint: The script's start checkpoint is gone or overwritten, so a warm-up loads another.
+    """
+
+    worker: int
+    differences: tuple[str, ...] = ()
+    has_newer_checkpoint: bool = False
+
+
 #: How a drill can end:
 #: - "passed": the rank was restored, and its steps were repeated bit for bit.
 #: - "unrepeatable": it was restored exactly, but the steps gave other results.

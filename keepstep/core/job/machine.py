@@ -30,6 +30,7 @@ from keepstep.core.events import (
     HeartbeatLate,
     HeartbeatMissed,
     HeartbeatResumed,
+    InputsCompared,
     LeaveAnnounced,
     LimitsNoticed,
     LinkMeasured,
@@ -101,6 +102,7 @@ from keepstep.core.job.progress import (
     resumed,
 )
 from keepstep.core.job.protection.backups import backup_missed, backup_regained
+from keepstep.core.job.protection.inputs import forget_lost_observers, inputs_compared
 from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
 from keepstep.core.job.protection.notices import limits_noticed
 from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
@@ -176,6 +178,7 @@ class JobMachine:
             evaluate_deferred_signals(state, now_s)
             advance_preemptions(state, now_s)
             advance(state, now_s)
+            forget_lost_observers(state)
             self._warm_up_spares()
         actions, state.actions = state.actions, []
         return actions
@@ -257,6 +260,8 @@ class JobMachine:
                 census_taken(state, event)
             case LimitsNoticed():
                 limits_noticed(state, event)
+            case InputsCompared():
+                inputs_compared(state, event, now_s)
             case DrillStallCharged():
                 drill_stall_charged(state, event, now_s)
             case DrillFinished():

@@ -66,6 +66,9 @@ class Verification:
         cache_drill: The next one's spare and rank. It is chosen again when `cache_drill_key` no longer matches.
         waits_for_budget: Only the budget holds back a drill that the job needs.
         notices: Limits that workers have reported, which change neither the protection nor the verification.
+        changed_inputs: Worker -> the inputs of the setup that a replacement on its node would not get.
+        announced_inputs: The differences that have been logged.
+        has_newer_checkpoint: Warm-ups no longer load the checkpoint that the script has started from.
     """
 
     census_passed: set[int] = field(default_factory=set)
@@ -95,6 +98,9 @@ class Verification:
     budget: DrillBudget = field(default_factory=DrillBudget)
     waits_for_budget: bool = False
     notices: list[str] = field(default_factory=list)
+    changed_inputs: dict[int, str] = field(default_factory=dict)
+    announced_inputs: set[str] = field(default_factory=set)
+    has_newer_checkpoint: bool = False
 
     def census(self, world_size: int) -> str:
         """Return "passed", "failed" or "pending"."""
@@ -141,6 +147,8 @@ class Verification:
 
     def why_unverified(self, world_size: int, *, drills_on: bool) -> str | None:
         """Return why a recovery would be unverified, or None."""
+        if self.changed_inputs:  # first, because it may be the cause of the others
+            return next(iter(self.changed_inputs.values()))
         if why := self.why_unrestorable() or self.state_differs:
             return why
         if self.census_failed:

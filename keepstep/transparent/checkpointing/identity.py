@@ -22,6 +22,7 @@ from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.launch import Invocation
 from keepstep.transparent.problems import list_reasons
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process import setup_inputs
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
@@ -95,8 +96,8 @@ class IdentityObserver:
             variables = object.__getattribute__(module, "__dict__")  # a lazy module must not load
             path = variables.get("__file__")
             if is_users(module):
-                if isinstance(path, str) and (text := _read(path := os.path.realpath(path))) is not None:
-                    path = path.removeprefix(self._root + os.sep)
+                if isinstance(path, str) and (text := _imported_text(path)) is not None:
+                    path = os.path.realpath(path).removeprefix(self._root + os.sep)
                     self._sources.setdefault(path, _digest(text))
                     packed = base64.b64encode(zlib.compress(text, 1)).decode()
                     self._texts.setdefault(variables.get("__name__", name), [path, packed])
@@ -213,6 +214,12 @@ def why_rounding_may_differ(saved: ScriptIdentity) -> str | None:
     """Return why the coming steps may round differently from those of the saved job, or None."""
     now = _hardware()
     return None if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
+
+
+def _imported_text(path: str) -> bytes | None:
+    """Return the text of a module as this process runs it, which in a replacement may not be that of its file."""
+    text = process_inputs().supplied_texts.get(os.path.abspath(path))
+    return _read(path) if text is None else text
 
 
 def _read(path: str) -> bytes | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -32,15 +31,16 @@ from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
-from keepstep.transparent.snapshot.modules import source_checksums
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.tensors import serialization
 
+_MAX_LISTED = 3
 _SETUP_FAILED = (
     "the changed script has raised {!r:.500} in its setup, where collectives have the saved run's results. "
     "The model's parameters must not change"
@@ -91,6 +91,7 @@ class Resumption:
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}
         self._old_settings = contextlib.ExitStack()
         self._new_directories: list[str] = []
+        self._removed_settings: list[str] = []
         self._rate_report: RateReport | None = None  # on rank 0, once changes have been applied
         self._check_identity()
         edits = observer.edits(stored.header.identity)
@@ -172,6 +173,9 @@ class Resumption:
         session, stored, header = self._session, self._stored, self._stored.header
         if self._adaptation is not None and self._adaptation.has_new_paths:
             self._new_directories = sandbox.keep_new_directories()
+        resumed = process_inputs().end_resume(self._record.route.held_files)
+        self._removed_settings = resumed.removed_settings
+        self._inexact_reasons += resumed.data_changes[:_MAX_LISTED]
         notices = sandbox.leave()
         interception.install()
         launch.end_warm_up()
@@ -205,6 +209,9 @@ class Resumption:
         session, saved = self._session, self._stored.header.identity
         changes, inputs = self._stored.inputs.finish()
         changes += self._observer.named_file_changes(saved)
+        changes += [
+            f"the file {name} is no longer read, because it is gone" for name in self._removed_settings
+        ]
         applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         if self._adaptation is not None:
             self._script.collectives.rename_results(None)
@@ -224,7 +231,7 @@ class Resumption:
             self._record.route,
             inputs=inputs,
             files=history.encode(),
-            sources=json.dumps(source_checksums()).encode(),
+            held_files=b"{}",
             first_heaps=first_heaps,
         )
         self._record = dataclasses.replace(self._record, route=route)

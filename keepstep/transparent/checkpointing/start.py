@@ -31,6 +31,8 @@ from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, OwnCheckpointCheck
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.sandbox.history import History, agent_start_ns
+from keepstep.transparent.sandbox.inputs.record import InputRecord
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.session import spare_start
 
 _MAX_REASON_CHARS = 1500
@@ -79,6 +81,9 @@ def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
         if (header.rank, header.step, header.lineage) != (rank, reader.step, reader.lineage):
             raise UntrustedError(f"rank {rank} has the snapshot of another rank or step")
         record, values = (header.verify(one, blobs[one]) for one in (headers.RECORD, headers.VALUES))
+        shared = _shared_inputs(reader, key, header)
+    except CheckpointError as error:
+        _reject(str(error), damaged=isinstance(error, DamagedError))
     except (UntrustedError, OSError) as error:
         _reject(f"{error}. {reader.how_to_load}")
     history = sandbox.resumed_history(header.history.encode(), _pauses(directory, header.saved_ns))
@@ -100,9 +105,20 @@ def begin(spec: CheckpointSpec, generation: Generation, rank: int) -> None:
         sandbox.enter()
     except (UsageError, OSError) as error:
         abandon(f"the script cannot be started in a sandbox: {str(error).rstrip('.')}")
+    process_inputs().prepare_resume(shared, applies_changes=spec.applies_changes_to(name))
     sandbox.load_history(inputs.history)
     sandbox.wake(rank)
     sandbox.observe(own_check)
+
+
+def _shared_inputs(reader: PartReader, key: bytes, header: CheckpointHeader) -> InputRecord:
+    """Return the record of rank 0, which has the contents of small files. It is only read if one of them is gone."""
+    own = InputRecord.decode(History.decode(header.history.encode()).inputs)
+    if header.rank == 0 or all(file.is_generated or os.path.exists(name) for name, file in own.files.items()):
+        return InputRecord()
+    first = PartReader(reader.path, 0, world_size=reader.manifest.world_size, mode=TRANSPARENT)
+    history = headers.authenticate(first.blob(headers.HEADER), key).history
+    return InputRecord.decode(History.decode(history.encode()).inputs)
 
 
 def _own_check(spec: CheckpointSpec, header: CheckpointHeader, since: OwnSavesSince) -> OwnCheckpointCheck:

@@ -100,6 +100,7 @@ class DrillRunner:
         self._process_values: verdict.ProcessValues | None = None
         self._in_script = self._met_later_files = False
         self._not_restored: list[Difference] = []
+        self._other_inputs: list[str] = []
         self._step = self._case.first.state.step
         log(f"rank {rank} has served commit point {self._step}")
         with self._guarded():
@@ -206,6 +207,8 @@ class DrillRunner:
 
     def _restore(self, point: CommitPoint) -> Restored:
         log("the warm-up has ended")
+        # A verdict about the steps is final, whereas the user can put an input back.
+        self._other_inputs = sandbox.input_differences(self._rank, self._case.first.route.held_files)
         sandbox.reveal()
         restored = self._warm_up.restore(point, self._case.first.state)
         if restored.inexact_reason:
@@ -323,6 +326,8 @@ class DrillRunner:
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
         if self._cache_steps_left is not None:
             result = "cached"  # a step without the rank's tensors may fail, which says nothing about the rank
+        if self._other_inputs and result in ("failed", "unrepeatable"):
+            result, detail = "skipped", self._other_inputs[0]
         # Unlike a replacement, a drill repeats steps long after the rank, which has gone on changing its files.
         if self._player is not None and sandbox.read_after_change(self._began_ns):
             self._met_later_files = True

@@ -46,6 +46,13 @@ def _declare_tokenizers() -> None:
     declare_types(Treatment.VALUE, "tokenizers.AddedToken")
 
 
+def _declare_sentencepiece() -> None:
+    register_file_functions(
+        "sentencepiece", FileFunction("SentencePieceProcessor.LoadFromFile", 1, "arg", READ)
+    )
+    register_rule("sentencepiece.SentencePieceProcessor", KeepOwn())
+
+
 INTEGRATIONS = (
     Integration(
         name="tokenizers",
@@ -59,7 +66,7 @@ INTEGRATIONS = (
         distributions=("sentencepiece",),
         tested=("0.2",),
         purpose="Lets a replacement keep the tokenizer that its setup has loaded.",
-        declare=lambda: register_rule("sentencepiece.SentencePieceProcessor", KeepOwn()),
+        declare=_declare_sentencepiece,
     ),
     Integration(
         name="tiktoken",

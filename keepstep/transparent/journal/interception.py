@@ -72,7 +72,8 @@ class Interceptor:
         replay: Set while a replacement repeats the lost rank's segment.
         on_other_thread: If set, gets the renames and removals of other threads, which have no journal.
         forgive: Asked whether the removal of a missing file may succeed.
-        on_change: Gets the path of each file that a journaled call writes, replaces or removes.
+        on_change: These get the path of each file that a journaled call writes, replaces or removes.
+        on_read: Gets the argument of each `open` for reading in a segment.
     """
 
     def __init__(self) -> None:
@@ -80,7 +81,8 @@ class Interceptor:
         self.replay: FileReplay | None = None
         self.on_other_thread: Callable[[str], None] | None = None
         self.forgive: Callable[[str], bool] = lambda path: False
-        self.on_change: Callable[[str], None] = lambda path: None
+        self.on_change: list[Callable[[str], None]] = []
+        self.on_read: Callable[[object], None] = lambda given: None
         self.segment_count = 0
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
@@ -263,7 +265,8 @@ class Interceptor:
             return self._journal(effect, path, target, original)
 
     def _journal(self, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
-        self.on_change(target if effect is Effect.RENAME else path)
+        for callback in self.on_change:
+            callback(target if effect is Effect.RENAME else path)
         if (position := self.announce(effect, path, target)) is None or effect in APPENDS:
             return original()
         try:
@@ -315,6 +318,8 @@ class Interceptor:
 
     def _open(self, original: Any, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         reads = mode in ("r", "rb", "rt")
+        if reads and self.writer is not None:
+            self.on_read(file)
         idle = self.replay is None and (reads or not self.is_journaled())
         if idle or self.suspended.depth or isinstance(file, int):
             return original(file, mode, *args, **kwargs)

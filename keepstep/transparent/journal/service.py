@@ -20,6 +20,7 @@ from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process import input_recorder
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.session.recovery_steps import report_inexact
@@ -47,11 +48,18 @@ class FileJournal:
     Args:
         check: The protection check that fails if the journal cannot be stored, because the record is then lost.
         on_full: Gets the reason when a segment exceeds the journal's limits.
+        on_write: Gets the canonical path of each file that the script writes, replaces or removes.
     """
 
     def __init__(
-        self, session: Session, store: RecordStore, check: str, on_full: Callable[[str], None]
+        self,
+        session: Session,
+        store: RecordStore,
+        check: str,
+        on_full: Callable[[str], None],
+        on_write: Callable[[str], None],
     ) -> None:
+        self._on_write = on_write
         self._session, self._store, self._check, self._on_full = session, store, check, on_full
         self._host = ""
         self._writer: JournalWriter | None = None
@@ -102,10 +110,11 @@ class FileJournal:
     def _start(self, inputs: bytes) -> interception.Interceptor:
         interceptor = self._interceptor = interception.install()
         interceptor.forgive, self._host = self._forgive, host_identity()
+        interceptor.on_read = process_inputs().note_segment_read
+        interceptor.on_change = [self._on_write]
         if (control := self._session.checkpoints).enabled:
-            interceptor.on_change = WrittenInputs(
-                inputs, launch.original().directory, control.directory
-            ).note_write
+            written = WrittenInputs(inputs, launch.original().directory, control.directory)
+            interceptor.on_change.append(written.note_write)
         for file, path in _open_for_appending():
             interceptor.watch(file, path)
         return interceptor

@@ -86,9 +86,11 @@ class FileApi:
         follow = follow and options.get("follow_symlinks", True)
         return self._view.find(os.fsdecode(path), options.pop("dir_fd", None), follow=follow)
 
-    def _look_up(self, path: Any, options: dict[str, Any], follow: bool = True) -> ShadowEntry:
+    def _look_up(
+        self, path: Any, options: dict[str, Any], follow: bool = True, flags: int | None = None
+    ) -> ShadowEntry:
         is_recorded, entry = options.get("dir_fd") is None, self._find(path, options, follow)
-        return self._view.look_up(os.fsdecode(path), entry) if is_recorded else entry
+        return self._view.look_up(os.fsdecode(path), entry, flags) if is_recorded else entry
 
     def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
         position = _OPENER_POSITIONS[original.__name__]
@@ -103,7 +105,7 @@ class FileApi:
         if not flags & WRITE_FLAGS and self._view.is_unchanged_library(path):
             return original(path, flags, mode)
         follow = not flags & os.O_NOFOLLOW and not (flags & os.O_CREAT and flags & os.O_EXCL)
-        find = self._find if flags & os.O_CREAT else self._look_up
+        find = self._find if flags & os.O_CREAT else functools.partial(self._look_up, flags=flags)
         return original(self._view.for_open(find(path, options, follow), flags), flags, mode)
 
     def _status(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
@@ -180,21 +182,30 @@ class FileApi:
         location = original()
         return like(location, self._view.shadow.visible_path(os.fsdecode(location)))
 
-    def _folder(self, path: Any) -> ShadowEntry:
-        return self._view.find(".", path) if isinstance(path, int) else self._view.find(os.fsdecode(path))
+    def _list(self, path: Any) -> tuple[ShadowEntry, list[str]]:
+        """Return a directory and the names in it."""
+        if isinstance(path, int):
+            folder = self._view.find(".", path)
+            return folder, self._view.names(folder)
+        folder = self._look_up(path, {})
+        names = self._view.names(folder) + self._view.input_names(os.fsdecode(path), folder)
+        return folder, list(dict.fromkeys(names))
 
     def _listdir(self, original: Any, path: Any) -> list[Any]:
-        return [like(path, name) for name in self._view.names(self._folder(path))]
+        return [like(path, name) for name in self._list(path)[1]]
 
     def _scandir(self, original: Any, path: Any) -> Listing:
-        folder = self._folder(path)
-        names = self._view.names(folder)
-        if not folder.private:
+        folder, names = self._list(path)
+        if not (folder.private or folder.masked):
             visible = {like(path, name) for name in names}
             with original(path if folder.location == folder.path else folder.location) as entries:
-                return Listing([entry for entry in entries if entry.name in visible])
+                real = [entry for entry in entries if entry.name in visible]
+            if len(real) == len(names):
+                return Listing(real)
         prefix = "" if isinstance(path, int) else os.fspath(path)
-        children = ((like(path, name), self._view.shadow.child(folder, name).path) for name in names)
+        # Inputs are recorded as the script spells them, so the links in that spelling must stay.
+        base = folder.path if isinstance(path, int) else os.path.join(os.getcwd(), os.fsdecode(path))
+        children = ((like(path, name), os.path.join(base, name)) for name in names)
         return Listing([ListedFile(name, os.path.join(prefix, name), full) for name, full in children])
 
     def _temporary_place(self, original: Any, *args: Any, **kwargs: Any) -> Any:

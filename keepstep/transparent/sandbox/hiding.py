@@ -71,7 +71,7 @@ class Hiding:
                 self._found_by_setup[path] = key in history.found
             return None
         if key in history.found:
-            self._uncover(path)
+            self.uncover(path)
             return True
         names = (name, os.path.join(os.path.dirname(name), ANY_FILE))
         return False if any(name_key(one, self.start_directory) in history.missed for one in names) else None
@@ -171,15 +171,16 @@ class Hiding:
         if folder in self._claimed or self.born_ns(folder, found) is None:
             return False
         self._claimed.add(folder)
-        self._uncover(folder)
+        self.uncover(folder)
         return True
 
     def use(self, path: str) -> None:
         """Note that the warm-up reads or writes `path`, so that it stays visible."""
         self._used.add(os.path.dirname(path))
-        self._uncover(os.path.dirname(path))
+        self.uncover(os.path.dirname(path))
 
-    def _uncover(self, path: str) -> None:
+    def uncover(self, path: str) -> None:
+        """Keep a file and the directories that lead to it visible."""
         while path not in self._uncovered:
             self._uncovered.add(path)
             path = os.path.dirname(path)
@@ -191,7 +192,7 @@ class Hiding:
         if self._is_torn(path, found, pin=True):
             return None
         if not self._is_exempt(path):
-            self._uncover(path)
+            self.uncover(path)
             if not stat.S_ISDIR(found.st_mode):
                 self.use(path)
                 if found.st_mtime_ns >= (self.history.first_commit_ns or self.history.started_ns):

@@ -1,4 +1,4 @@
-"""When the job started and first committed, and which files preceded it. Recorded by its original ranks."""
+"""When the job started and first committed, which files preceded it, and what it has read."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ class History:
         pauses: From when until when the job was not running. None unless it has resumed from a checkpoint.
         found: The `name_key` of files that its setup looked for and found.
         missed: The same for those that it did not find, unless it wrote them itself.
+        inputs: The encoded `InputRecord`, with the version of each file that it has read.
     """
 
     started_ns: int
@@ -43,10 +44,11 @@ class History:
     pauses: tuple[tuple[int, int], ...] | None = None
     found: frozenset[int] = frozenset()
     missed: frozenset[int] = frozenset()
+    inputs: str = ""
 
     def encode(self) -> bytes:
         fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
-        lookups = [sorted(self.found), sorted(self.missed)]
+        lookups = [sorted(self.found), sorted(self.missed), self.inputs]
         return json.dumps([*fields, self.written, self.pauses, *lookups], separators=(",", ":")).encode()
 
     @classmethod
@@ -56,9 +58,10 @@ class History:
             data
         )
         paths = (frozenset(preceding), tuple(directories), host, tuple(written))
-        found, missed = map(frozenset, lookups or ((), ()))  # release 0.2.0 recorded none
+        found, missed = map(frozenset, lookups[:2] or ((), ()))  # release 0.2.0 recorded none
+        inputs = lookups[2] if lookups[2:] else ""  # nor did releases up to 0.4.0
         pauses = None if pauses is None else tuple(map(tuple, pauses))
-        return cls(started_ns, first_commit_ns, *paths, pauses, found, missed)
+        return cls(started_ns, first_commit_ns, *paths, pauses, found, missed, inputs)
 
     def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:
         """Return the history for a job that continues from a checkpoint."""
@@ -73,11 +76,11 @@ class History:
         return modified_ns < self.started_ns or any(start < born_ns < end for start, end in self.pauses)
 
     def publish(self) -> None:
-        """Leave a copy for this node's spares, which need it before they have a rank."""
+        """Leave a copy for this node's spares, which need it before the agents have a complete one."""
         if (path := _published_path()) is not None:
             with contextlib.suppress(OSError):
                 with open(f"{path}.{os.getpid()}", "wb") as file:
-                    file.write(self.encode())
+                    file.write(dataclasses.replace(self, inputs="").encode())
                 os.replace(file.name, path)
 
     @classmethod

@@ -55,11 +55,11 @@ def make_read_only(target: str) -> None:
     call("syscall", _SYS_MOUNT_SETATTR, AT_FDCWD, target, _AT_RECURSIVE, attributes, len(attributes))
 
 
-def birth_time_ns(path: str) -> int | None:
+def birth_time_ns(path: str, *, follow: bool = False) -> int | None:
     """Return when the file was created, or None if that is not known."""
     status = ctypes.create_string_buffer(256)
     try:
-        call("statx", AT_FDCWD, path, AT_SYMLINK_NOFOLLOW, _STATX_BTIME, status)
+        call("statx", AT_FDCWD, path, 0 if follow else AT_SYMLINK_NOFOLLOW, _STATX_BTIME, status)
     except (OSError, AttributeError):
         return None
     if not struct.unpack_from("I", status)[0] & _STATX_BTIME:

@@ -18,7 +18,9 @@ from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay, p
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
-from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.transparent.sandbox.history import History, host_identity, process_start_ns
+from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.supply import InputSupply
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import SetupRecorder
@@ -38,6 +40,9 @@ class _Sandbox:
             raise UsageError(f"KEEPSTEP_SANDBOX=overlay is not possible here: {obstacle}. Use auto.")
         self.view = View(places, None if obstacle else overlay.Overlay(places), history)
         self.history_loaded = False
+        inputs = process_inputs()
+        inputs.check.real = self.view.real
+        inputs.start_supplying(InputSupply(inputs.check, f"{places.data}/inputs"))
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
@@ -50,6 +55,11 @@ class _Sandbox:
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = True  # the import system does not use the patched functions
         _log(f"sandbox: path redirection ({obstacle})" if obstacle else "sandbox: overlay mounts")
+
+    def load(self, history: History) -> None:
+        self.view.hiding.history = history
+        self.history_loaded = True
+        process_inputs().load(history)
 
     def refresh(self) -> None:
         self.view.hiding.forget_copies()
@@ -82,6 +92,9 @@ class _Sandbox:
             callback()
         self._files.flush()
         kernel.libc.fflush(None)
+        inputs = process_inputs()
+        inputs.supply = None
+        inputs.check.real = lambda path: path
         handover = Handover(view)
         handover.keep(self._files.temporary_directories)
         if view.overlay is not None:  # before the patches go, which sends forked children to the real files
@@ -163,8 +176,37 @@ def wake(rank: int) -> None:
 def load_history(data: bytes) -> None:
     """Hide what the job has created since the `record_first_commit` that returned `data`."""
     if _current is not None and data:
-        _current.view.hiding.history, _current.history_loaded = History.decode(data), True
-        _current.view.hiding.history.publish()
+        _current.load(History.decode(data))
+
+
+def fetch_history(rank: int = 0) -> bool:
+    """Load a rank's history from the agents, and return whether they have that of rank 0.
+
+    Rank 0 stands in for a rank that is not known yet, and for one whose own history has not reached an agent.
+    """
+    inputs = process_inputs()
+    if _current is not None:
+        shared = inputs.fetch_shared()
+        own = inputs.histories.fetch(rank) if rank else None
+        inputs.is_published = own is not None if rank else inputs.shared is not None
+        if (history := own or shared) is not None:
+            _current.load(history)
+    return inputs.shared is not None
+
+
+def input_differences(rank: int, held_files: bytes) -> list[str]:
+    """End the supply of inputs, and name those that the warm-up has not got as its rank did.
+
+    Args:
+        held_files: That part of the record which is about to be restored.
+    """
+    inputs = process_inputs()
+    if rank == 0:
+        inputs.shared = inputs.own
+    elif inputs.fetch_shared() is not None:
+        inputs.refresh_check()
+    inputs.supply = None
+    return inputs.differences(held_files)
 
 
 def observe(observer: FileObserver | None) -> None:
@@ -183,6 +225,8 @@ def reveal() -> None:
     if _current is not None:
         _current.refresh()
         _current.view.hiding.enabled = False
+        if (supply := process_inputs().supply) is not None:
+            supply.is_in_setup = False
 
 
 def read_after_change(since_ns: int) -> str | None:
@@ -240,6 +284,12 @@ def leave() -> list[str]:
     return warnings
 
 
+def record_inputs() -> None:
+    """In a rank that starts or resumes the job, record what the script reads. Call it before its first line."""
+    started_ns = process_start_ns() if _current is None else _current.view.hiding.history.started_ns
+    process_inputs().start_recording(started_ns)
+
+
 def record_start() -> None:
     """In a rank that starts the job, note which files precede it."""
     global _recorder
@@ -254,4 +304,6 @@ def record_first_commit() -> bytes:
     """
     global _recorder
     _recorder = _recorder or SetupRecorder()
-    return _recorder.finish().encode()
+    history = _recorder.finish()
+    process_inputs().end_setup()
+    return history.encode()

@@ -82,7 +82,7 @@ def open_in(view: View, path: str, flags: int, original: Callable[[str | None], 
     entry = view.find(path)
     try:
         if flags == READ:
-            view.look_up(path, entry)
+            entry = view.look_up(path, entry, flags)
         location = view.for_filling(entry) if flags == FILL else view.for_open(entry, flags)
     except FileNotFoundError:  # each library has its own exception for that
         location = f"{view.places.data}/missing{entry.path}"

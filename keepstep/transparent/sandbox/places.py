@@ -116,6 +116,11 @@ def _own_folders() -> tuple[tuple[str, ...], str, str]:
     return tuple(map(os.path.realpath, filter(None, own))), os.path.realpath(_system_temporary()), os.getcwd()
 
 
+def caches_of_job(start_directory: str) -> tuple[str, ...]:
+    """Return the libraries' caches, without creating a file to find the temporary directory."""
+    return _caches(_cache_settings(), os.environ.get("TMPDIR", "/tmp"), start_directory)
+
+
 def _cache_settings() -> tuple[str, ...]:
     return tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
 

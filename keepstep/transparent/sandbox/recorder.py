@@ -25,6 +25,7 @@ from keepstep.transparent.sandbox.history import (
     path_key,
     process_start_ns,
 )
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
 from keepstep.worker.process import mode
@@ -108,6 +109,8 @@ class SetupRecorder:
         return result
 
     def _os_open(self, original: Any, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("dir_fd") is None:
+            process_inputs().note_open(path, writes=bool(flags & WRITE_FLAGS))
         if not flags & os.O_CREAT:
             return self._look(original, path, flags, *args, **kwargs)
         self._note_write(path)
@@ -124,6 +127,7 @@ class SetupRecorder:
         self._note_write(dst)
 
     def _call_native(self, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
+        process_inputs().note_open(path, writes=bool(flags & WRITE_FLAGS))
         if flags & WRITE_FLAGS:
             self._note_write(path)
         else:

@@ -16,6 +16,7 @@ from typing import Protocol
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
 from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.overlay import Overlay
 from keepstep.transparent.sandbox.places import Places
@@ -121,12 +122,39 @@ class View:
         if not self._is_shown(entry.path):
             raise kernel.error(errno.ENOENT, entry.path)
 
-    def look_up(self, given: str, entry: ShadowEntry) -> ShadowEntry:
-        """Return the `entry` that the script calls `given`, unless the rank's setup did not find it."""
+    def look_up(self, given: str, entry: ShadowEntry, flags: int | None = None) -> ShadowEntry:
+        """Return the `entry` that the script calls `given` as the rank's setup found it, which may be not at all.
+
+        Args:
+            flags: Those with which the script opens it, if it does.
+        """
+        name = os.path.abspath(given)
+        inputs = process_inputs()
+        writes = flags is not None and flags & WRITE_FLAGS
+        supply = None if writes or entry.masked or self.has_written(entry) else inputs.supply
+        if supply is not None:
+            if (location := supply.stand_in(name, opens=flags is not None)) is not None:
+                if flags is not None:
+                    inputs.note_stand_in(name)
+                return ShadowEntry(entry.path, location, masked=True)
+            if supply.precedes_job(name):
+                self.hiding.uncover(entry.path)
         found = self._job_status(entry)
-        if found is not None and self.hiding.was_found(os.path.abspath(given), entry.path, found) is False:
+        if found is not None and self.hiding.was_found(name, entry.path, found) is False:
             self._hide(entry)
+        if supply is not None and flags is not None:
+            inputs.note_open(name, writes=False)
         return entry
+
+    def input_names(self, given: str, folder: ShadowEntry) -> list[str]:
+        """Return the names that a listing must have because they lead to the rank's inputs, also if they are gone."""
+        if (supply := process_inputs().supply) is None:
+            return []
+        children = {
+            name: self.shadow.find(f"{folder.path}/{name}", follow=False)
+            for name in supply.names_in(os.path.abspath(given))
+        }
+        return [name for name, child in children.items() if not (child.masked or self.has_written(child))]
 
     def for_status(self, entry: ShadowEntry, *, follow: bool = True) -> str:
         """Return the location for an existence check."""

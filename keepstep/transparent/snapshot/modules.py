@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import importlib
 import os
 import sys
-import zlib
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
@@ -125,18 +123,6 @@ def find_class(module: str, qualname: str) -> type | None:
 
 def is_defined_in_c(cls: type) -> bool:
     return bool(cls.__flags__ & _IMMUTABLE_TYPE) or type(cls).__name__ == "pybind11_type"
-
-
-def source_checksums() -> dict[str, int]:
-    """Return a checksum of the file of each of the user's imported modules, by its path."""
-    found = {}
-    for module in UserModules().current().values():
-        with (
-            contextlib.suppress(OSError, KeyError),
-            open(path := namespace_of(module)["__file__"], "rb") as file,
-        ):
-            found[path] = zlib.crc32(file.read())
-    return found
 
 
 class UserModules:

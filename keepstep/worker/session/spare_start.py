@@ -122,14 +122,14 @@ class RankWaiter:
         self._on_message = on_message
         self._sending = threading.Lock()
         self._agent: socket.socket | None = None
-        self._last_sent: object | None = None
+        self._last_sent: dict[type, object] = {}
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
 
     def send(self, message: object) -> None:
-        """Send a message from any thread. The last one is sent again after a reconnect."""
+        """Send a message from any thread. The last one of each type is sent again after a reconnect."""
         with self._sending, contextlib.suppress(OSError):
-            self._last_sent = message
+            self._last_sent[type(message)] = message
             if self._agent is not None:
                 framing.send_frame(self._agent, codec.encode(message))
 
@@ -164,8 +164,8 @@ class RankWaiter:
                         framing.send_frame(agent, codec.encode(idle))
                         agent.settimeout(None)
                         self._agent = agent
-                        if self._last_sent is not None:
-                            self.send(self._last_sent)
+                        for sent in self._last_sent.copy().values():
+                            self.send(sent)
                     case Announce(generation=generation) if worker in generation.members:
                         self.generation = generation
                         return generation.rank_of(worker)

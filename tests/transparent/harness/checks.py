@@ -121,7 +121,7 @@ def _false_alarms(outcome: Outcome) -> Iterator[str]:
     reasons = [
         f"the {note['check']} at step {note.get('step')} failed: {note['detail']}"
         for note in outcome.ledger("note")
-        if note.get("check") in ("census", "drill") and note["outcome"] == "failed"
+        if note.get("check") in ("census", "drill", "inputs") and note["outcome"] == "failed"
     ]
     for incident in outcome.incidents:
         reason = incident.get("inexact_reason") or incident.get("unverified")

@@ -38,15 +38,15 @@ arguments = transformers.TrainingArguments(
     per_device_train_batch_size=4,
     per_device_eval_batch_size=4,
     gradient_accumulation_steps=2,
-    max_steps=25 + 30 * ("--long" in sys.argv),
+    max_steps=5 if "--short" in sys.argv else 25 + 30 * ("--long" in sys.argv),
     learning_rate=3e-3,
     warmup_steps=4,
     logging_steps=3,
     eval_strategy="steps",
     eval_steps=5,
     save_steps=5,
-    save_total_limit=2,
-    load_best_model_at_end=True,
+    save_total_limit=1 if "--keep-one" in sys.argv else 2,
+    load_best_model_at_end="--keep-one" not in sys.argv,
     report_to="none",
     dataloader_num_workers=2 if "--workers" in sys.argv else 0,
     dataloader_persistent_workers="--workers" in sys.argv,
@@ -68,7 +68,7 @@ if "--full-walks" in sys.argv:
     full_walks.install()
 resumes = "--resume" in sys.argv and os.path.isdir("run")
 last = transformers.trainer_utils.get_last_checkpoint("run") if resumes else None
-trainer.train(resume_from_checkpoint=last)
+trainer.train(resume_from_checkpoint="--continue" in sys.argv or last)
 mark("after the loop")
 trainer.save_model("final")
 tiny_lm.write_history(trainer)

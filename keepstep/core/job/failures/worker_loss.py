@@ -28,6 +28,7 @@ from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.recovery import FailureReport
 from keepstep.exit_codes import (
+    EXIT_OUTDATED,
     EXIT_PEER_LOST,
     EXIT_RANK_READ,
     EXIT_RESTART_IN_PLACE,
@@ -37,6 +38,11 @@ from keepstep.exit_codes import (
 
 # Signals that a process causes itself.
 _CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
+# Why a spare makes way for a new one, by its exit code. That is no start failure.
+_RENEWALS: dict[int | None, str] = {
+    EXIT_SANDBOX_REMOVED: "something has removed its temporary files",
+    EXIT_OUTDATED: "it has read another version of a file than the ranks",
+}
 
 
 def process_lost(
@@ -127,12 +133,8 @@ def _spare_lost(
         )
         refill_later(state, now_s)
         return
-    if (
-        state.transparent
-        and status == EXIT_SANDBOX_REMOVED
-        and worker.number not in state.members.launch.ranks
-    ):
-        state.log(f"spare {who} is replaced, because something has removed its temporary files")
+    if state.transparent and status in _RENEWALS and worker.number not in state.members.launch.ranks:
+        state.log(f"spare {who} is replaced, because {_RENEWALS[status]}")
         refill_later(state, now_s)
         return
     if before is WorkerStage.IDLE and status == EXIT_RANK_READ:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -108,6 +109,7 @@ class Arrays(ObjectKind):
             form, details, parts = "tensor", offset, [storage]
         elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
             form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
+            process_inputs().note_held(base, str(obj.filename), str(obj.filename))
         elif array.dtype.hasobject:
             form, details, parts, pages = self._objects(id(obj), array, capture)
         elif is_foreign and is_from_setup(obj, capture):

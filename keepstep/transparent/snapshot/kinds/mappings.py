@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -91,6 +92,7 @@ class Mappings(ObjectKind):
             return process_local(obj)._replace(
                 omission="the file of this memory map has no name to open again"
             )
+        process_inputs().note_held(obj, file[0], file[0])
         return reduced(type_name(type(obj)), _map_file, type(obj), *file, view.nbytes)
 
     @staticmethod

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
@@ -94,6 +95,8 @@ class _RawFiles(SnapshotRule):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
         if not os.path.exists(name):
             raise UncopyableError("this open file has no name", _REOPEN_FIX)
+        if not obj.writable():
+            process_inputs().note_held(obj, name, f"/proc/self/fd/{descriptor}")
         if not obj.writable() or position != os.fstat(descriptor).st_size:
             self._shared.add(obj)
         return os.fspath(name), obj.mode, position, obj not in self._shared

@@ -1,0 +1,270 @@
+"""Looks for changed inputs while the job runs, on ranks and on idle spares, and tells the controller.
+
+Each round checks a few files. Workers begin at different ones, so a large job finds a change on shared storage
+sooner than a small one, although each of its ranks checks less.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+import threading
+import time
+import zlib
+from collections.abc import Callable
+
+from keepstep.core.events import InputsCompared
+from keepstep.transparent import notices
+from keepstep.transparent.sandbox import paths
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.comparison import InputState
+from keepstep.transparent.sandbox.inputs.record import (
+    MAX_STORED_FILE_BYTES,
+    InputFile,
+    InputKind,
+    InputRecord,
+    stamp_of,
+)
+from keepstep.transparent.sandbox.inputs.service import NOT_SHARED, ProcessInputs
+from keepstep.wire.messages import ReplayLogStored
+
+MIN_INTERVAL_S = 4.0
+ROUNDS_PER_S = 32  # of the whole job, at most
+FILES_PER_ROUND = 1024  # of the whole job, for each of the three groups of files
+MIN_FILES = 4  # of one worker, for each group
+MAX_FILES = 128
+MAX_REPORTED = 4
+_FETCH_ATTEMPTS = 5
+
+
+class InputRounds:
+    """One worker's rounds. `send` gets the result whenever it changes."""
+
+    def __init__(
+        self, inputs: ProcessInputs, worker: int, world_size: int, send: Callable[[InputsCompared], object]
+    ) -> None:
+        self.interval_s = max(MIN_INTERVAL_S, world_size / ROUNDS_PER_S)
+        self._inputs = inputs
+        self._worker = worker
+        self._send = send
+        self._quota = min(max(FILES_PER_ROUND // world_size, MIN_FILES), MAX_FILES)
+        self._position = worker * self._quota
+        self._record: InputRecord | None = None
+        self._groups: list[list[str]] = []
+        self.suspects: dict[str, str] = {}  # by the text of their difference
+        self._sent: InputsCompared | None = None
+        #: The start checkpoint's files that have changed or are gone.
+        self.superseded: set[str] = set()
+
+    def run(self) -> None:
+        """Check the next files, and again those that differed."""
+        check = self._inputs.check
+        held = self._inputs.held.current
+        names = [*self.suspects.values()]
+        for group in self._grouped(held):
+            count = min(self._quota, len(group))
+            names += [group[(self._position + offset) % len(group)] for offset in range(count)]
+        self._position += self._quota
+        found: dict[str, str] = {}
+        for name in dict.fromkeys(names):
+            reason = self._why_different(name, held)
+            if reason is not None and len(found) < MAX_REPORTED:
+                found.setdefault(reason, name)
+        # A save or a rotation may be under way, so only a difference that lasts for two rounds counts.
+        lasting = [reason for reason in found if reason in self.suspects]
+        self.suspects = found
+        reasons = filter(None, [*lasting, check.why_other_python(), *self._inputs.problems.copy()])
+        result = InputsCompared(
+            worker=self._worker,
+            differences=tuple(reasons)[:MAX_REPORTED],
+            has_newer_checkpoint=bool(self.superseded),
+        )
+        if result != self._sent:
+            self._sent = result
+            self._send(result)
+
+    def _grouped(self, held: dict[str, InputFile]) -> list[list[str]]:
+        """Return the user's files, the files that an upgrade of a library replaces for certain, and the others."""
+        check = self._inputs.check
+        if self._record is not check.record:
+            record = self._record = check.record
+            own, packages, others = self._groups = [[], [], []]
+            for name, file in sorted(record.files.items()):
+                if file.kind is InputKind.LIBRARY:
+                    within = name.rpartition("-packages/")[2].removesuffix("/__init__.py")
+                    (others if "/" in within else packages).append(name)
+                elif not check.is_stored(file) or file.kind is InputKind.CHECKPOINT:
+                    own.append(name)
+                elif file.kind is InputKind.DATA or record.spawns:
+                    others.append(name)
+        own, *libraries = self._groups
+        return [[*own, *held], *libraries]
+
+    def _why_different(self, name: str, held: dict[str, InputFile]) -> str | None:
+        check = self._inputs.check
+        if (file := check.record.files.get(name)) is None:
+            return check.why_unavailable(name, held[name]) if name in held else None
+        is_unseen = file.kind is InputKind.CHECKPOINT and name not in self.superseded
+        if is_unseen and check.state_of(name, file) is not InputState.SAME:
+            self.superseded.add(name)
+        return check.why_different(name, file)
+
+
+class RankInputs:
+    """Keeps a live rank's record up to date, gives it to the agent, and runs the rounds on a thread.
+
+    The thread keeps a slow file server from delaying a step.
+    """
+
+    def __init__(
+        self,
+        inputs: ProcessInputs,
+        *,
+        worker: int,
+        rank: int,
+        world_size: int,
+        send: Callable[[object], object],
+    ) -> None:
+        self._inputs = inputs
+        self._worker = worker
+        self._rank = rank
+        self._send = send
+        self._rounds = InputRounds(inputs, worker, world_size, send)
+        self._history: History | None = None
+        self._encoded_version = -1
+        self._started_ns = time.time_ns()
+        self._saved_folders: set[str] = set()
+        self._checkpoint_folders: dict[str, str] = {}  # the canonical directory of each start checkpoint
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def completed(self, history: bytes) -> bytes:
+        """Return `history` with the current record. It is the same object while nothing changes. Training thread."""
+        inputs = self._inputs
+        if inputs.recording is None or not history:
+            return history
+        if self._history is None:
+            self._history = History.decode(history)
+            inputs.check.first_commit_ns = self._history.first_commit_ns or 0
+            # Rank 0 records before its first commit barrier, so that the others find its record after theirs.
+            if self._rank == 0:
+                inputs.shared = inputs.own
+                inputs.record_libraries()
+                self._publish()
+        if self._encoded_version == inputs.recording.version:
+            return history
+        self._encoded_version = inputs.recording.version
+        self._checkpoint_folders = {
+            name: os.path.dirname(os.path.realpath(inputs.check.path_of(name)))
+            for name, file in inputs.own.files.copy().items()
+            if file.kind is InputKind.CHECKPOINT and self._rank == 0
+        }
+        return dataclasses.replace(History.decode(history), inputs=inputs.own.encode()).encode()
+
+    def note_write(self, path: str) -> None:
+        """Call with the canonical path of each file that the script writes, replaces or removes."""
+        for folder in set(self._checkpoint_folders.values()) - self._saved_folders:
+            if paths.within(folder, os.path.dirname(path)) and not path.endswith((".log", ".txt", ".jsonl")):
+                self._saved_folders.add(folder)
+
+    def start(self) -> None:
+        """Start the thread, once a commit barrier has been passed. Later calls do nothing."""
+        if self._thread is None and self._history is not None:
+            self._thread = threading.Thread(target=self._watch, name="keepstep-inputs", daemon=True)
+            self._thread.start()
+
+    def stop(self) -> None:
+        """End the rounds, because no replacement will follow."""
+        self._stopped.set()
+
+    def _publish(self) -> None:
+        """Give the agent the first version of the record. The other ranks rely on exactly that one of rank 0."""
+        if self._inputs.is_published or self._history is None:
+            return
+        history = dataclasses.replace(self._history, inputs=self._inputs.own.encode())
+        data = self._inputs.histories.signed(self._rank, history.encode())
+        self._send(ReplayLogStored(worker=self._worker, rank=self._rank, data=data))
+        self._inputs.is_published = True
+
+    def _watch(self) -> None:
+        interval_s = self._rounds.interval_s
+        # The ranks of a large job take turns. The global generator is the script's, and must not be used for that.
+        pause_s = (interval_s - MIN_INTERVAL_S) * zlib.crc32(b"%d" % self._rank) / 2**32
+        attempts = 0
+        seen: object = None
+        while not self._stopped.wait(pause_s):
+            pause_s = interval_s
+            attempts += 1
+            try:
+                seen = self._update_record(seen, may_be_late=attempts < _FETCH_ATTEMPTS)
+                self._inputs.held.scan(with_children=True)
+                self._name_replaced_checkpoints()
+            except Exception as error:  # protection may fail; training must not
+                self._inputs.note_error(error)
+            self._rounds.run()
+
+    def _update_record(self, seen: object, *, may_be_late: bool) -> object:
+        """Add what has been imported since the call that returned `seen`."""
+        inputs = self._inputs
+        inputs.fetch_shared()
+        if inputs.shared is not None:
+            inputs.problems.pop(NOT_SHARED, None)
+        elif not may_be_late:
+            inputs.problems[NOT_SHARED] = None
+        assert inputs.recording is not None
+        now = (len(sys.modules), inputs.recording.version, inputs.shared is None)
+        if now != seen:
+            inputs.record_libraries()
+            inputs.refresh_check()
+        if inputs.shared is not None:
+            self._publish()
+        return now
+
+    def _name_replaced_checkpoints(self) -> None:
+        """Tell the user if a start checkpoint was overwritten, and it does not seem to be one of the job's saves."""
+        for name, folder in self._checkpoint_folders.items():
+            if name in self._rounds.superseded and folder not in self._saved_folders:
+                self._saved_folders.add(folder)
+                stamp = stamp_of(self._inputs.check.path_of(name))
+                if stamp is not None and stamp.modified_ns > self._started_ns:
+                    notices.add(
+                        f"the file {name} has changed. A replacement loads the new one, and fails if that builds "
+                        "another model, or other frozen weights that no other rank holds"
+                    )
+
+
+class SpareInputs:
+    """Runs the rounds of an idle spare, which compare the ranks' inputs with the files of the spare's node."""
+
+    def __init__(
+        self, inputs: ProcessInputs, *, worker: int, world_size: int, send: Callable[[InputsCompared], object]
+    ) -> None:
+        self._inputs = inputs
+        self._rounds = InputRounds(inputs, worker, world_size, send)
+        self._unseen_ranks = list(range(world_size - 1, 0, -1))
+        self._due_s = 0.0
+
+    @property
+    def has_differences(self) -> bool:
+        return bool(self._rounds.suspects)
+
+    def is_due(self) -> bool:
+        """Return True once in each interval."""
+        if time.monotonic() < self._due_s:
+            return False
+        self._due_s = time.monotonic() + self._rounds.interval_s
+        return True
+
+    def run(self) -> None:
+        """Run a round, with the large files of one more rank."""
+        check = self._inputs.check
+        if self._unseen_ranks and (history := self._inputs.histories.fetch(self._unseen_ranks[-1])):
+            self._unseen_ranks.pop()
+            large = {
+                name: file
+                for name, file in InputRecord.decode(history.inputs).files.items()
+                if file.stamp.size_bytes > MAX_STORED_FILE_BYTES and file.kind is InputKind.DATA
+            }
+            check.use(dataclasses.replace(check.record, files=large | check.record.files))
+        self._rounds.run()

@@ -1,0 +1,302 @@
+"""A rank's setup reads files in one process, the files change, and a warm-up runs in another."""
+
+from __future__ import annotations
+
+import ast
+import os
+import random
+import subprocess
+import tempfile
+import textwrap
+import time
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs import credentials, recording, watch
+from keepstep.transparent.sandbox.inputs.record import InputRecord, unpack
+from keepstep.transparent.sandbox.inputs.service import ProcessInputs
+from tests.unit.transparent.sandbox.conftest import Site
+
+RANK = """
+from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.watch import RankInputs
+sandbox.record_inputs()
+sandbox.record_start()
+{setup}
+rank = RankInputs(process_inputs(), worker=0, rank=0, world_size=1, send=lambda message: None)
+history = rank.completed(sandbox.record_first_commit())
+{training}
+(BASE / "history").write_bytes(rank.completed(history))
+(BASE / "held").write_bytes(process_inputs().held.page())
+print(repr(result), file=sys.stderr)
+"""
+WARM_UP = """
+history, held = (BASE / "history").read_bytes(), (BASE / "held").read_bytes()
+sandbox.enter()
+sandbox.load_history(history)
+sandbox.wake(0)
+{setup}
+differences = sandbox.input_differences(0, held)
+sandbox.leave()
+{training}
+print(repr((result, differences)), file=sys.stderr)
+"""
+LARGE = random.Random(0).randbytes(2 << 20)
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def any_site():
+    """For what does not depend on how the sandbox contains writes."""
+    with tempfile.TemporaryDirectory() as base:
+        yield Site(Path(base), "auto", user=False)
+
+
+def run(site, template, setup, training=""):
+    code = template.format(setup=textwrap.dedent(setup), training=textwrap.dedent(training))
+    return ast.literal_eval(site.run(code).splitlines()[-1])
+
+
+def change(site, command):
+    time.sleep(0.02)  # file times are coarse
+    subprocess.run(command, shell=True, cwd=site.cwd, check=True, timeout=30)
+
+
+def save(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("archive/data.pkl", text)
+        archive.writestr("archive/data/0", LARGE)
+
+
+def stored_texts(site):
+    record = InputRecord.decode(History.decode((site.base / "history").read_bytes()).inputs)
+    return b"".join(map(unpack, record.contents.values()))
+
+
+@slow
+def test_warm_up_reads_modules_and_small_files_as_the_rank_did(site):
+    site.write(
+        {"model.py": "WIDTH = 1", "kit/__init__.py": "", "kit/layers.py": "N = 2", "space/x.py": "X = 3"}
+    )
+    site.write({"conf/a.yaml": "a: 1", "conf/b.yaml": "b: 2", "labels.txt": "cat", "run.toml": "x = 1"})
+    setup = """
+        import importlib.util, inspect, model, kit.layers, space.x
+        result = [model.WIDTH, kit.layers.N, space.x.X, inspect.getsource(model), importlib.util.find_spec("extra")]
+        result += [path.read_text() for path in sorted(Path("conf").glob("*.yaml")) if path.is_file()]
+        result += [open("labels.txt").read(), os.path.getsize("labels.txt"), open("run.toml").read()]
+    """
+    expected = run(site, RANK, setup)
+    change(
+        site,
+        "echo 'WIDTH = (' >model.py; rm -r conf kit/*.py space run.toml; echo dog >>labels.txt; : >extra.py",
+    )
+    assert run(site, WARM_UP, setup) == (expected, [])
+
+
+@slow
+def test_edit_reaches_a_replacement_where_it_would_have_reached_the_rank(any_site):
+    any_site.write({"control.json": "1", "early.py": "N = 1", "unused.py": "N = 1"})
+    setup = "result = [open('control.json').read()]"
+    run(any_site, RANK, setup, "import early")
+    change(any_site, "sed -i s/1/22/ control.json early.py unused.py")
+    training = "import early, unused; result += [open('control.json').read(), early.N, unused.N]"
+    assert run(any_site, WARM_UP, setup, training) == (["1", "22", 1, 22], [])
+
+
+@slow
+def test_module_behind_a_link_to_a_new_release_keeps_its_text(any_site):
+    any_site.write({"one/model.py": "N = 1", "two/model.py": "N = 22"})
+    change(any_site, "ln -s one current")
+    setup = "sys.path.insert(0, os.path.realpath('current')); import model; result = model.N"
+    run(any_site, RANK, setup)
+    change(any_site, "ln -sfn two current")
+    assert run(any_site, WARM_UP, setup) == (1, [])
+
+
+@slow
+def test_credentials_are_read_afresh_and_never_stored(any_site):
+    files = {"hf_token": "s3cret-1", "login.json": '{"access_token": "s3cret-1", "expires": 1}'}
+    any_site.write(files | {"train.yaml": "width: 8\napi_key: s3cret-1\n"})
+    setup = "result = [open(name).read() for name in ('hf_token', 'login.json', 'train.yaml')]"
+    expected = [text.replace("1", "22") for text in run(any_site, RANK, setup)]
+    assert b"s3cret" not in stored_texts(any_site)
+    change(any_site, "sed -i s/1/22/g *")
+    assert run(any_site, WARM_UP, setup) == (expected, [])
+    change(any_site, "sed -i s/8/9/ train.yaml")
+    [difference] = run(any_site, WARM_UP, setup)[1]
+    assert difference == "the file train.yaml has changed, and is not stored because it holds a secret"
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("tokenizer_config.json", '{"eos_token": "<|endoftext|>", "pad_token": "padding", "token": null}'),
+        ("vocab.json", '{"password": 28712, "secret": 3200, "task-specific": 7}'),
+        ("train.yaml", "label_key: input_ids\nmax_tokens: 10000000\napi_key: ${oc.env:KEY}\n"),
+        ("latest", "global_step1000"),
+        ("tokens.bin", "\0\1\2"),
+    ],
+)
+def test_ordinary_training_files_hold_no_secret(name, text):
+    assert not credentials.is_credential(name, text.encode())
+    assert credentials.without_secrets(text.encode()) == text.encode()
+
+
+@slow
+def test_rotated_checkpoint_is_replaced_by_the_oldest_complete_one_of_the_job(site):
+    def checkpoint(step):
+        save(site.cwd / f"out/checkpoint-{step}/model-{step}.pt", str(step))
+        site.write(
+            {f"out/checkpoint-{step}/{name}": str(step) for name in ("meta.json", "trainer_state.json")}
+        )
+
+    checkpoint(5)
+    checkpoint(10)
+    setup = """
+        import zipfile
+        step = max(int(entry.name.partition("-")[2]) for entry in os.scandir("out") if entry.is_dir())
+        folder = Path(f"out/checkpoint-{step}")
+        result = [step, zipfile.ZipFile(folder / f"model-{step}.pt").read("archive/data.pkl").decode()]
+        result += [path.read_text() for path in sorted(folder.glob("*.json"))]
+    """
+    run(site, RANK, setup)
+    for step in (20, 30, 40):
+        time.sleep(0.02)
+        checkpoint(step)
+    change(site, "rm -r out/checkpoint-10; truncate -s 99 out/checkpoint-20/model-20.pt")
+    assert run(site, WARM_UP, setup) == ([10, "30", "30", "10"], [])
+
+
+@slow
+@pytest.mark.parametrize(
+    ("old", "other", "new"),
+    [
+        ("step-9-rank-1.pt", "step-10-rank-0.pt", "step-10-rank-1.pt"),
+        ("epoch=0-loss=1.25.ckpt", "last.ckpt", "epoch=3-loss=0.5-v1.ckpt"),
+    ],
+)
+def test_rotated_file_is_replaced_by_one_of_its_own_series(any_site, old, other, new):
+    save(any_site.cwd / old, old)
+    setup = f"import zipfile; result = zipfile.ZipFile({old!r}).read('archive/data.pkl').decode()"
+    run(any_site, RANK, setup)
+    change(any_site, f"rm {old}")
+    for name in (other, new):
+        save(any_site.cwd / name, name)
+    assert run(any_site, WARM_UP, setup) == (new, [])
+
+
+@slow
+def test_large_files_differ_unless_they_are_equal_copies_or_have_grown(any_site):
+    names = ["copied.bin", "grown.bin", "patched.bin", "part-1.bin"]
+    for name in names:
+        (any_site.cwd / name).write_bytes(LARGE)
+    setup = f"result = [len(open(name, 'rb').read(1)) for name in {names} if os.path.exists(name)]"
+    run(any_site, RANK, setup)
+    change(any_site, "cp copied.bin new; mv new copied.bin; echo more >>grown.bin; cp part-1.bin part-2.bin")
+    change(any_site, "rm part-1.bin; echo x | dd of=patched.bin bs=1 seek=999999 conv=notrunc status=none")
+    differences = ["the file patched.bin has changed", "the file part-1.bin is missing"]
+    assert run(any_site, WARM_UP, setup) == ([1, 1, 1], differences)
+
+
+@slow
+def test_library_differs_after_an_edit_but_not_after_an_equal_installation(any_site):
+    any_site.write({"site-packages/losses/__init__.py": "", "site-packages/losses/huber.py": "BETA = 1"})
+    setup = "sys.path.append(os.path.abspath('site-packages')); import losses.huber; result = None"
+    run(any_site, RANK, setup)
+    change(any_site, "cp -r site-packages new; rm -r site-packages; mv new site-packages")
+    assert run(any_site, WARM_UP, setup)[1] == []
+    change(any_site, "sed -i s/1/2/ site-packages/losses/huber.py")
+    assert run(any_site, WARM_UP, setup)[1] == ["the library losses in site-packages has changed"]
+
+
+@slow
+def test_file_that_a_child_process_holds_differs_once_it_is_replaced(any_site):
+    any_site.write({"replaced.bin": "1", "overwritten.bin": "1"})
+    training = """
+        code = "a, b = open('replaced.bin'), open('overwritten.bin'); input('open')"
+        child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        child.stdout.read(4)
+        for _ in range(2):
+            process_inputs().held.scan(with_children=True)
+        child.communicate(b"\\n")
+    """
+    run(any_site, RANK, "result = None", training)
+    change(any_site, "echo 2 >overwritten.bin; echo 2 >new; mv new replaced.bin")
+    assert run(any_site, WARM_UP, "result = None")[1] == ["the file replaced.bin has changed"]
+
+
+@pytest.fixture
+def inputs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    inputs = ProcessInputs()
+    inputs.recording = recording.InputRecording(inputs.own, str(tmp_path), started_ns=2**63)
+    return inputs
+
+
+def read_files(inputs, files):
+    for name, data in files.items():
+        Path(name).write_bytes(data)
+        inputs.note_open(name, writes=False)
+    inputs.end_setup()
+    inputs.refresh_check()
+
+
+def test_change_beyond_the_limit_of_stored_data_is_named(inputs):
+    files = {f"{number}.bin": LARGE[number:][: 1 << 20] for number in range(2)} | {"train.yaml": b"a: 1"}
+    read_files(inputs, files)
+    for name in files:
+        Path(name).write_text("other")
+    assert inputs.check.differences() == ["the file 1.bin has changed"]
+
+
+def test_edit_is_named_if_spawned_processes_would_import_it(inputs):
+    inputs.own.spawns = True
+    read_files(inputs, {"data.py": b"N = 1"})
+    Path("data.py").write_text("N = 22")
+    [difference] = inputs.check.differences()
+    assert "data.py has changed, and the processes that the script spawns" in difference
+
+
+def test_sampled_file_differs_once_it_is_seen_to_be_rewritten(inputs, monkeypatch):
+    monkeypatch.setattr(recording, "MAX_HASHED_BYTES", 0)
+    read_files(inputs, {"tokens.bin": LARGE})
+    Path("tokens.bin").write_bytes(LARGE[:5000] + b"xx" + LARGE[5002:])  # between two samples
+    os.utime("tokens.bin", (1, 1))
+    assert inputs.check.differences() == ["the file tokens.bin has changed"]
+
+
+def test_rank_stores_only_the_contents_that_rank_0_lacks(inputs, monkeypatch):
+    monkeypatch.setattr(inputs, "note_libraries", lambda: None)
+    read_files(inputs, {"model.py": b"common", "rank1.yaml": b"own"})
+    inputs.shared = InputRecord(contents=dict([next(iter(inputs.own.contents.items()))]))
+    inputs.record_libraries()
+    assert list(map(unpack, inputs.own.contents.values())) == [b"own"]
+
+
+def test_lasting_difference_is_reported_until_it_is_undone(inputs):
+    read_files(inputs, {"tokens.bin": LARGE})
+    sent = []
+    rounds = watch.InputRounds(inputs, worker=0, world_size=2, send=sent.append)
+    for missing_rounds in (1, 3):
+        os.rename("tokens.bin", "away")
+        for _ in range(missing_rounds):
+            rounds.run()
+        os.rename("away", "tokens.bin")
+        rounds.run()
+    assert [event.differences for event in sent] == [(), ("the file tokens.bin is missing",), ()]
+
+
+def test_ranks_of_a_large_job_share_the_checks(inputs, monkeypatch):
+    monkeypatch.setattr(recording, "MAX_STORED_FILE_BYTES", 0)
+    read_files(inputs, {f"{number}.bin": b"data" for number in range(200)})
+    checked = []
+    monkeypatch.setattr(inputs.check, "why_different", lambda name, file: checked.append(name))
+    for worker in range(50):
+        rounds = watch.InputRounds(inputs, worker=worker, world_size=2048, send=lambda event: None)
+        rounds.run()
+    assert len(checked) == len(set(checked)) == 200
+    assert len(checked) / 50 * 2048 / rounds.interval_s <= 128  # per second, for the whole job
