@@ -19,6 +19,7 @@ from keepstep.transparent import clocks
 from keepstep.transparent.census.exemptions import NAMES
 from keepstep.transparent.drill.observable import VALUES
 from keepstep.transparent.snapshot import Difference
+from keepstep.transparent.snapshot.images.comparison import SHARED_OBJECT
 
 # Values that describe the process or the clock, rather than the training.
 _MEASUREMENT = re.compile(
@@ -38,6 +39,7 @@ _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
 _CLOCK_TYPES = ("datetime.", "time.struct_time")
 # The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
 _FILE_TYPES = ("_io.", "pyarrow.lib.NativeFile")
+_PLACEMENT_TYPES = ("torch.distributed.tensor.placement_types.",)
 _FLOAT_TYPES = ("numpy.float",)
 # Consoles and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
 _EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__", "torch", "tqdm")))
@@ -107,6 +109,9 @@ def matters(
     if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES + _FILE_TYPES) for owner in owners):
         return False
     holder = next((owner for owner in reversed(owners) if owner not in _CONTAINERS), "")
+    # A restored DTensor keeps its own placements if they are equal. They are immutable, so sharing has no effect.
+    if holder.startswith(_PLACEMENT_TYPES) and difference.left == SHARED_OBJECT:
+        return False
     if _PROGRESS_BAR.search(holder) or holder.startswith(_FLOAT_TYPES):
         return False
     is_plain = difference.kind in ("box", "scope", "variables", "cell", "generator")

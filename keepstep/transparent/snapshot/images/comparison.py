@@ -24,6 +24,7 @@ ADOPTED = "adopted "
 _INTERCHANGEABLE = (*BOXES, "rule")  # which of these describes an object may depend on its history
 _MAX_PATH_STEPS = 24
 _ABSENT = "<absent>"
+SHARED_OBJECT = "<a shared object>"  # the left side of a difference in identity alone
 
 
 class Pair(NamedTuple):
@@ -213,7 +214,7 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
         elif ours.kind != theirs.kind or pack(essence_of(ours)) != pack(essence_of(theirs)):
             report(pair, None, essence_of(ours), essence_of(theirs))
         elif _is_mutable(ours) and partners.setdefault(pair.left, pair.right) != pair.right:
-            report(pair, None, "<a shared object>", "<a separate object>")
+            report(pair, None, SHARED_OBJECT, "<a separate object>")
         elif not (after_restore and pair.parent is None):
             for label, left, right in _different_children(ours, theirs, a, b):
                 report(pair, label, left, right)
