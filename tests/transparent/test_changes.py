@@ -18,6 +18,7 @@ from tests.transparent.harness import (
     JobDescription,
     Kill,
     assert_continues,
+    check,
     run_baseline,
     run_protected,
 )
@@ -186,8 +187,7 @@ def test_frozen_weights_that_only_rank_0_loads_stay_as_saved(tmp_path: Path) -> 
     assert_continues(baseline, first, second)
 
 
-def test_replacement_reports_a_file_that_was_edited_while_the_job_ran(tmp_path: Path) -> None:
+def test_replacement_runs_the_script_as_it_was_before_an_edit(tmp_path: Path) -> None:
     script, job = editable(tmp_path, JobDescription("months.py", ["ddp"], spares=0))
     plan = [Call(3, lambda _: edit(script, "loss.item()", "-loss.item()")), Kill(9, at="reduced")]
-    run = run_protected(tmp_path / "run", job, plan)
-    assert "months.py was edited while the job ran" in " ".join(run.console.split()), run.describe()
+    check(tmp_path, job, plan)

@@ -204,7 +204,8 @@ class WorkerSocket:
     async def _serve_fetch(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        request = decode(await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S) or b"")
+        data = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
+        request = decode(data or b"")
         if not isinstance(request, Fetch) or request.what != "journal":
             raise WireError("a fetch connection may only ask for a replay log")
         self._service.fetch(request, lambda reply: _write(writer, reply))

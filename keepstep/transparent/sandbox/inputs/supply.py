@@ -38,7 +38,7 @@ class InputSupply:
 
     def load(self, history: History) -> None:
         """Call when the check has a new record, which is that of `history`."""
-        children = collections.defaultdict(set)
+        children: dict[str, set[str]] = collections.defaultdict(set)
         for name, file in self._check.record.files.items():
             if file.kind is not InputKind.LIBRARY and not file.is_generated:
                 path = self._check.path_of(name)

@@ -44,7 +44,7 @@ OWNERS = {
     "policy_quarantined": ("failures/policy_actions",),
     "protection": ("protection", "divergence"),
     "mirrors": ("protection/mirrors",),
-    "verification": ("protection/verification", "protection/notices"),
+    "verification": ("protection/verification", "protection/notices", "protection/inputs"),
     "checkpoints": CHECKPOINTS,
     "spare_pool": ("scheduling/spare_checks",),
     "moves": ("scheduling/migration",),
