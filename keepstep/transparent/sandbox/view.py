@@ -54,6 +54,7 @@ class View:
         self.consulted: dict[str, int] = {}
         self._forgiven: set[str] = set()
         self.observer: FileObserver | None = None
+        self._was_overruled = False
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> ShadowEntry:
         """Resolve a path as the script gives it."""
@@ -116,7 +117,9 @@ class View:
 
     def _is_shown(self, path: str, *, listed: bool = False) -> bool:
         """Whether the observer overrules the hiding of a file."""
-        return self.observer is not None and self.observer.shows(path, listed=listed)
+        is_shown = self.observer is not None and self.observer.shows(path, listed=listed)
+        self._was_overruled |= is_shown
+        return is_shown
 
     def _hide(self, entry: ShadowEntry) -> None:
         if not self._is_shown(entry.path):
@@ -148,7 +151,8 @@ class View:
 
     def input_names(self, given: str, folder: ShadowEntry) -> list[str]:
         """Return the names that a listing must have because they lead to the rank's inputs, also if they are gone."""
-        if (supply := process_inputs().supply) is None:
+        # A script that may choose among the job's checkpoints must not find one of them under a second name.
+        if (supply := process_inputs().supply) is None or self._was_overruled:
             return []
         children = {
             name: self.shadow.find(f"{folder.path}/{name}", follow=False)

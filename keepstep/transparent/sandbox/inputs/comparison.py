@@ -26,6 +26,7 @@ from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.setup_inputs import holds_settings, recorded_name
 
 _INSTALLED = "-packages/"
+_MAX_OTHER_RESULTS = 10_000  # for held files, which come and go for as long as the job runs
 
 
 class InputState(enum.Enum):
@@ -103,6 +104,8 @@ class InputCheck:
         except OSError:
             return InputState.MISSING
         state = InputState.SAME if is_same else InputState.CHANGED
+        if len(self._results) > len(self.record.files) + _MAX_OTHER_RESULTS:
+            self._results = {}
         self._results[name] = (file, stamp, state)
         return state
 

@@ -85,6 +85,7 @@ class InputRecording:
         self._file_counts = {"code or configuration": 0, "small data": 0, "large": 0}
         self._code_room_bytes = MAX_CODE_BYTES
         self._data_room_bytes = MAX_DATA_BYTES
+        self._held_versions: dict[tuple[str, FileStamp], InputFile | None] = {}
         self._hashed_bytes = 0
         self._sampled_count = 0
         record.python = record.python or platform.python_version()
@@ -173,17 +174,29 @@ class InputRecording:
 
     def examine_held(self, path: str, location: str) -> InputFile | None:
         """Return the version of an open or mapped file, or None if it is no input or is gone."""
+        if (stamp := stamp_of(location)) is None:
+            return None
+        # Many scripts map the same file anew in every step.
+        if len(self._held_versions) > MAX_FILES:
+            self._held_versions = {}
+        known = self._held_versions
+        if (path, stamp) not in known:
+            known[path, stamp] = self._examine_new_held(path, location, stamp)
+        return known[path, stamp]
+
+    def _examine_new_held(self, path: str, location: str, stamp: FileStamp) -> InputFile | None:
         name = recorded_name(path, self._directory)
-        stamp = stamp_of(location)
         # Scripts often leave a configuration open that they have read to its end.
-        if stamp is None or name.endswith(".py") or holds_settings(name):
+        if name.endswith(".py") or holds_settings(name):
             return None
         if not is_input(path, self._directory) or credentials.is_credential(name, b""):
             return None
-        try:
-            file = self._examine(name, location, stamp, _kind_of_file(name, location, stamp))
-        except OSError:
-            return None
+        file = self.record.files.get(name)
+        if file is None or file.stamp != stamp:
+            try:
+                file = self._examine(name, location, stamp, _kind_of_file(name, location, stamp))
+            except OSError:
+                return None
         # Tensors that view a mapped checkpoint are compared in a restore. An open archive is read on demand.
         if file.kind is InputKind.CHECKPOINT and not name.endswith((".npz", ".pkl", ".pickle")):
             return None

@@ -78,6 +78,8 @@ class ProcessInputs:
         self.is_published = False
         self.supplied_texts: dict[str, bytes] = {}
         self._pid = os.getpid()
+        self._last_text = ""
+        self._last_record = InputRecord()
         self._is_in_setup = True
         self._supplies_modules = False
         self._imported: set[str] = set()
@@ -282,12 +284,19 @@ class ProcessInputs:
 
     def load(self, history: History) -> None:
         """Take on the record in a rank's history."""
-        self.own = InputRecord.decode(history.inputs)
+        self.own = self._decoded(history)
         self.check.first_commit_ns = history.first_commit_ns or 0
         self.refresh_check()
         if self.supply is not None:
             self.supply.load(history)
             self._supplies_modules = self.supply.hides_edits
+
+    def _decoded(self, history: History) -> InputRecord:
+        """A replacement usually finds the same record in its snapshot that it has fetched before."""
+        if history.inputs != self._last_text:
+            self._last_text = history.inputs
+            self._last_record = InputRecord.decode(history.inputs)
+        return self._last_record
 
     def refresh_check(self) -> None:
         """Compare with the record as it is now."""
@@ -298,7 +307,7 @@ class ProcessInputs:
         """Ask the agents for the record of rank 0, unless it is known. Returns its history if it has just arrived."""
         if self.shared is not None or (history := self.histories.fetch(0)) is None:
             return None
-        self.shared = InputRecord.decode(history.inputs)
+        self.shared = self._decoded(history)
         return history
 
     def why_outdated(self, *, was_supplied: bool) -> str | None:

@@ -68,7 +68,11 @@ class InputRounds:
         self._position += self._quota
         found: dict[str, str] = {}
         for name in dict.fromkeys(names):
-            reason = self._why_different(name, held)
+            try:
+                reason = self._why_different(name, held)
+            except Exception as error:  # the result must still be sent, and says that it is incomplete
+                self._inputs.note_error(error)
+                continue
             if reason is not None and len(found) < MAX_REPORTED:
                 found.setdefault(reason, name)
         # A save or a rotation may be under way, so only a difference that lasts for two rounds counts.

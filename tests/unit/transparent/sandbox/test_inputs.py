@@ -277,6 +277,19 @@ def test_rank_stores_only_the_contents_that_rank_0_lacks(inputs, monkeypatch):
     assert list(map(unpack, inputs.own.contents.values())) == [b"own"]
 
 
+def test_file_that_is_opened_anew_in_each_step_is_examined_once(inputs, monkeypatch):
+    Path("tokens.bin").write_bytes(LARGE)
+    digests = []
+    monkeypatch.setattr(recording, "digest_of", lambda *arguments: digests.append(arguments) or "digest")
+    pages = []
+    for _ in range(3):
+        with open("tokens.bin", "rb") as file:
+            inputs.note_held(file, "tokens.bin", "tokens.bin")
+            pages.append(inputs.held.page())
+    assert len(digests) == 1 and pages[0] is pages[2] and b"tokens.bin" in pages[0]
+    assert inputs.held.page() == b"{}"
+
+
 def test_lasting_difference_is_reported_until_it_is_undone(inputs):
     read_files(inputs, {"tokens.bin": LARGE})
     sent = []
