@@ -48,7 +48,7 @@ def redirect(function: Any, wrap: Callable[[Callable[..., Any]], Callable[..., A
     owner = type("module", (ModuleType,), {"__call__": staticmethod(wrap(original))})(module.__name__)
     vars(owner).update(vars(module))
     definition = _DefinitionWords(*_DefinitionWords.from_address(words[_DEFINITION]))
-    definition[_CODE] = ctypes.cast(ctypes.pythonapi.PyObject_CallObject, ctypes.c_void_p).value
+    definition[_CODE] = ctypes.c_size_t.from_address(ctypes.addressof(ctypes.pythonapi.PyObject_CallObject))
     definition[_FLAGS] = _METH_VARARGS
     keep_alive = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
     keep_alive(ctypes.py_object(owner))
