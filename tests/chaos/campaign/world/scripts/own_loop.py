@@ -24,7 +24,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters())
 samples = workload.Samples()
 os.makedirs("out", exist_ok=True)
-for batch in DataLoader(samples, workload.BATCH_SIZE, sampler=DistributedSampler(samples)):
+for batch in DataLoader(samples, workload.BATCH_SIZE, sampler=DistributedSampler(samples), num_workers=1):
     (0.5 * model(**batch)["loss"]).backward()
     optimizer.step()
     optimizer.zero_grad()
