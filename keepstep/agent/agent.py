@@ -383,8 +383,8 @@ class Agent:
     ) -> None:
         if self._stopping:
             return
+        again = partial(self._start_now, action, spec, segments, socket, child)
         if not self._files.restore():
-            again = partial(self._start_now, action, spec, segments, socket, child)
             self._workers.start_later(action.worker, CHECK_INTERVAL_S, again)
             return
         try:
@@ -401,6 +401,9 @@ class Agent:
                 child=child,
             )
         except (UsageError, OSError) as error:
+            if not os.path.isdir(segments):  # a cleanup is still running
+                self._workers.start_later(action.worker, CHECK_INTERVAL_S, again)
+                return
             self._controller.send(UsageRejected(worker=action.worker, message=str(error)))
             self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
             return

@@ -170,6 +170,18 @@ def test_cleanups_during_a_drill_and_a_warm_up_on_a_spare_node_cost_no_step(job:
     job.assert_equals_torchrun(SCRIPT, "fsdp", incidents=1)
 
 
+def test_continual_cleanups_from_the_start_do_not_harm_a_job(job: IsolatedJob) -> None:
+    def has_trained() -> bool:
+        job.clean_up(EVERYTHING)
+        return (job.status()["step"] or 0) > 40
+
+    job.start("--nproc-per-node", "2", "--spares", "2", SCRIPT, "ddp")
+    job.until(lambda: "dashboard" in job.output, "the controller")
+    job.until(has_trained, "training", poll_s=0.3)
+    job.kill_after_cleanup(1, EVERYTHING)
+    job.assert_equals_torchrun(SCRIPT, "ddp", incidents=1)
+
+
 def test_job_with_a_full_tmp_starts_and_recovers(job: IsolatedJob) -> None:
     job.start("--nproc-per-node", "2", "--spares", "1", SCRIPT, "ddp", prepare="! cat /dev/zero >/tmp/other")
     job.kill_after_cleanup(1, "-false")

@@ -61,7 +61,7 @@ def make_segment_dir(job: str, node: str) -> Path:
     return folder
 
 
-def _socket_parents() -> list[str]:
+def socket_parents() -> list[str]:
     """Return where a socket directory may be, in order of preference."""
     chosen = os.environ.get("TMPDIR", "")
     is_usable = os.path.isabs(chosen) and len(os.fsencode(chosen)) <= _MAX_SOCKET_PARENT_BYTES
@@ -71,7 +71,7 @@ def _socket_parents() -> list[str]:
 def make_socket_dir() -> Path:
     """Create a private socket directory with a short path. Raises OSError, which names all that were tried."""
     failures = []
-    for parent in _socket_parents():
+    for parent in socket_parents():
         try:
             with contextlib.ExitStack() as undo:
                 folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
@@ -158,7 +158,7 @@ def remove_stale() -> list[Path]:
     """
     removed = []
     candidates = _find(SHARED_MEMORY, f"{PREFIX}*/*/{OWNER}")
-    for parent in _socket_parents():
+    for parent in socket_parents():
         candidates += _find(Path(parent), f"{PREFIX}*/{OWNER}")
     for owner in candidates:
         folder = owner.parent

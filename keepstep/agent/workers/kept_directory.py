@@ -53,7 +53,7 @@ class KeptDirectory:
             with contextlib.suppress(FileExistsError):
                 folder.mkdir(mode=0o700)
                 restored = True
-            if not is_owned_by_user(folder):
+            if not (is_owned_by_user(folder) and folder.is_dir()):
                 raise PermissionError(errno.EACCES, "Not a directory of this user", str(folder))
         linked = self._linked()
         for name in self._links.keys() - linked:

@@ -26,13 +26,13 @@ from typing import Any, Literal
 
 from keepstep import __version__
 from keepstep.agent.workers import pidfd
+from keepstep.agent.workers.cleanup import socket_parents
 from keepstep.agent.workers.process import EXIT_POLL_S
 from keepstep.core.text import size
 
 Outcome = Literal["ok", "warning", "failed"]
 
 SHARED_MEMORY = Path("/dev/shm")
-SOCKETS = Path("/tmp")
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
 FULL_KERNEL = (5, 9)  # close_range for the liveness socket, and seccomp descriptors for the sandbox
 MIN_PYTHON = (3, 11)
@@ -209,8 +209,9 @@ def _loopback() -> Check:
     return Check("loopback", "failed", "127.0.0.1 returned wrong data", "bring up the lo interface")
 
 
-def sockets(folder: Path = SOCKETS) -> Check:
+def sockets(folder: Path | None = None) -> Check:
     """Check that Unix sockets, which connect workers to their agent, can be created in `folder`."""
+    folder = folder or Path(socket_parents()[0])
     place = None
     try:
         place = Path(tempfile.mkdtemp(prefix="keepstep-doctor-", dir=folder))

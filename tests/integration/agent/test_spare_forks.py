@@ -103,7 +103,9 @@ class SpareNode:
         return log.read_text()
 
     def server(self) -> psutil.Process:
-        [server] = [child for child in psutil.Process().children() if "spare_server" in str(child.cmdline())]
+        # Earlier tests may have left workers that their agents have released.
+        children = [child for child in psutil.Process().children() if child.status() != psutil.STATUS_ZOMBIE]
+        [server] = [child for child in children if "spare_server" in str(child.cmdline())]
         return server
 
     def server_log(self) -> str:

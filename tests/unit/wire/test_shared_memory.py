@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import WireError
+from keepstep.wire.chunks import CHUNK_BYTES, Chunk
 from keepstep.wire.shared_memory import KEPT_RECORDS, Phase, WorkerSegment
 from tests.support.work import lines_run
 
@@ -171,6 +172,29 @@ def test_the_file_is_private_and_sparse(path: str) -> None:
         status = os.stat(path)
         assert status.st_mode & 0o777 == 0o600
         assert status.st_blocks * 512 < 1 << 20 < status.st_size
+
+
+def test_chunks_outlast_the_removal_of_the_file(path: str) -> None:
+    chunks = [Chunk(b"%d" % number) for number in range(2100)]  # more than one table holds
+    with WorkerSegment.create(path, worker=0) as reader, WorkerSegment.open(path) as writer:
+        os.unlink(path)
+        for chunk in chunks:
+            writer.chunks.write(chunk.digest, chunk.data)
+        assert all(reader.chunks.read(chunk.digest) == chunk.data for chunk in chunks)
+
+
+def test_removed_chunk_gives_up_its_memory_and_its_slot(path: str) -> None:
+    old, new = Chunk(os.urandom(CHUNK_BYTES)), Chunk(b"new")
+    with WorkerSegment.create(path, worker=0) as reader, WorkerSegment.open(path) as writer:
+        writer.chunks.write(old.digest, old.data)
+        assert reader.chunks.read(old.digest) == old.data
+        size_bytes = os.stat(path).st_size
+        writer.chunks.remove(old.digest)
+        writer.chunks.write(new.digest, new.data)
+        assert reader.chunks.read(old.digest) is None
+        assert reader.chunks.read(new.digest) == new.data
+        assert os.stat(path).st_size == size_bytes
+        assert os.stat(path).st_blocks * 512 < CHUNK_BYTES
 
 
 def test_module_imports_neither_torch_nor_numpy() -> None:

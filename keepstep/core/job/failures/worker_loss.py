@@ -13,7 +13,12 @@ from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.job.protection.copies import has_state, survives_without_workers
-from keepstep.core.job.restoring import exited_to_restart, is_warming_up, replacement_warmup_failed
+from keepstep.core.job.restoring import (
+    exited_to_restart,
+    is_warming_up,
+    replacement_warmup_failed,
+    reserve_own_slot,
+)
 from keepstep.core.job.scheduling.spare_checks import (
     exited_after_failed_test,
     exited_during_warmup,
@@ -67,7 +72,13 @@ def process_lost(
     elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
-        if (
+        if status == EXIT_SANDBOX_REMOVED and is_warming_up(state, worker.number):
+            # The node's other spares are damaged too, and would use up the rank's attempts.
+            state.log(
+                f"{state.name(worker.number)} starts again, because something has removed its temporary files"
+            )
+            reserve_own_slot(state, worker, now_s)
+        elif (
             status is not None
             and (status >= 0 or -status in _CRASHES)
             and is_warming_up(state, worker.number)

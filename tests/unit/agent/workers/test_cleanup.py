@@ -23,6 +23,30 @@ def tmp_dirs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+def test_socket_directory_is_elsewhere_if_tmp_is_unusable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cleanup, "SOCKETS", Path("/proc"))
+    monkeypatch.setenv("TMPDIR", "/dev/shm")
+    folder = cleanup.make_socket_dir()
+    cleanup.remove(folder)
+    assert folder.parent == Path("/dev/shm")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_child_passes_descriptors_after_a_cleanup(tmp_path: Path, method: str) -> None:
+    code = f"""if True:
+        import multiprocessing.resource_sharer, os, shutil
+        from keepstep.worker.process.loader_processes import configure_multiprocessing
+        os.mkdir("sockets")
+        configure_multiprocessing("sockets", "/dev/shm/keepstep-test/node/page")
+        with multiprocessing.get_context("{method}").Pool(1) as pool:
+            shared = pool.apply(multiprocessing.resource_sharer.DupFd, [1])
+            shutil.rmtree("sockets")
+            os.write(shared.detach(), b"passed")
+    """
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path) == b"passed"
+
+
 def rewrite_owner(folder: Path, *, pid: int | None = None, namespace: str | None = None) -> None:
     old_pid, started, old_namespace = (folder / "owner").read_text().split()
     words = [str(pid or old_pid), started, namespace or old_namespace]

@@ -8,9 +8,17 @@ import pytest
 
 from keepstep.client.views.incident import format_incident
 from keepstep.core.actions import EndJob, KillWorker
-from keepstep.core.events import RecoveryPlanned, RestoreFailed, ScriptFailed, StateReceived, WorkerSuspected
+from keepstep.core.events import (
+    RecoveryPlanned,
+    RestoreFailed,
+    ScriptFailed,
+    SelfCheckFailed,
+    StateReceived,
+    WorkerSuspected,
+)
+from keepstep.core.job.protection.self_checks import NODE_FILES, protection
 from keepstep.core.state.incident import announced_after_s, incident_from_body
-from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_WARMUP_FAILED
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_SANDBOX_REMOVED, EXIT_WARMUP_FAILED
 from keepstep.ledger.incidents import IncidentIndex, labeled_phases
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
@@ -41,6 +49,27 @@ def test_one_failure_in_a_shard_group_takes_one_spare(survivor_first: bool) -> N
     assert [victim["rank"] for victim in incident["victims"]] == [1] and incident["restarted_in_place"] == [0]
     status = job.machine.snapshot()
     assert status["restarts"] == 0 and [spare["worker"] for spare in status["spares"]] == [5]
+
+
+def test_spares_whose_sandbox_is_removed_cost_neither_attempts_nor_restarts() -> None:
+    job = training(max_restarts=0)
+    kill_rank(job, 1)
+    for _ in range(4):
+        job.die(job.generation.ranks[1], status=EXIT_SANDBOX_REMOVED)
+        wait_for_ranks(job)
+    job.resume_all(6)
+    [incident] = job.persisted("incident_closed")
+    assert incident["resolution"] == "rebuilt"
+
+
+def test_node_without_its_directories_is_unprotected_but_still_recovered() -> None:
+    job = training()
+    job.send(SelfCheckFailed(worker=1, check=NODE_FILES, reason="no directory"))
+    assert not protection(job.machine.state).on
+    kill_rank(job, 1)
+    job.resume_all(6)
+    [incident] = job.persisted("incident_closed")
+    assert incident["resolution"] == "rebuilt"
 
 
 def test_timeline_names_the_warm_up_of_all_generations() -> None:
