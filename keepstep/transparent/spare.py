@@ -57,7 +57,11 @@ class _Spare:
     def start(self) -> None:
         """Enter the sandbox, and return when the script may start."""
         waits = self._marker.exists()
-        sandbox.enter()
+        try:
+            sandbox.enter()
+        except OSError:  # as during a cleanup, which must not count as this spare's failure
+            spare_start.report_storage_failure(succeeded=False)
+            raise
         self._was_supplied = sandbox.fetch_history()
         rank_environment.guard_rank_variables(self._wait, on_other_device=self._keep_local_rank_or_exit)
         if waits or local_rank.device_order_is_fixed():
