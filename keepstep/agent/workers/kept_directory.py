@@ -24,6 +24,7 @@ class KeptDirectory:
         folders: The directories to keep, each after its parent.
         root: The directory that the names are relative to.
         copied: Patterns of the files that are only ever opened briefly, and never removed on purpose.
+        transient: Patterns of files that are also removed on purpose. They come back only along with others.
         linked: Returns the current names of the files that another process keeps open.
     """
 
@@ -33,13 +34,16 @@ class KeptDirectory:
         *,
         folders: Sequence[Path],
         copied: Sequence[str],
+        transient: Sequence[str] = (),
         linked: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self.root = root
         self._folders = folders
         self._copied = copied
+        self._transient = transient
         self._linked = linked
         self._copies: dict[str, int] = {}  # descriptors by name
+        self._transient_copies: dict[str, int] = {}
         self._links: dict[str, int] = {}
 
     def restore(self) -> bool:
@@ -60,10 +64,19 @@ class KeptDirectory:
             os.close(self._links.pop(name))
         for name in linked:
             restored |= self._keep(name, self._links, _link)
-        found = {name for pattern in self._copied for name in glob.glob(pattern, root_dir=self.root)}
-        for name in found | self._copies.keys():
+        # Listed first: a cleanup that begins after the next loop must not pass for a removal on purpose.
+        transient = self._find(self._transient)
+        for name in self._find(self._copied) | self._copies.keys():
             restored |= self._keep(name, self._copies, _copy)
+        for name in transient | self._transient_copies.keys():
+            if restored or name in transient:
+                self._keep(name, self._transient_copies, _copy)
+            else:
+                os.close(self._transient_copies.pop(name))
         return restored
+
+    def _find(self, patterns: Sequence[str]) -> set[str]:
+        return {name for pattern in patterns for name in glob.glob(pattern, root_dir=self.root)}
 
     def _keep(self, name: str, held: dict[str, int], put_back: Callable[[str, Path], None]) -> bool:
         path = self.root / name
@@ -81,7 +94,7 @@ class KeptDirectory:
 
     def close(self) -> None:
         """Let go of all files."""
-        for held in (self._copies, self._links):
+        for held in (self._copies, self._transient_copies, self._links):
             while held:
                 os.close(held.popitem()[1])
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from keepstep.agent.workers import cleanup, state_file
 from keepstep.agent.workers.guardian import Guardian
 from keepstep.agent.workers.kept_directory import KeptDirectory
+from keepstep.wire.held_locks import NOTE_PREFIX
 
 # The files of the segment directory that last as long as the job: the agent's, and what workers leave for spares.
 _LASTING_FILES = (
@@ -53,7 +54,13 @@ class RuntimeDirs:
         """Have `restore` cover the segment directory. `worker_files` returns the names of the workers' files."""
         assert self.segments is not None
         folders = (self.segments.parent, self.segments)
-        kept = KeptDirectory(self.segments, folders=folders, copied=_LASTING_FILES, linked=worker_files)
+        kept = KeptDirectory(
+            self.segments,
+            folders=folders,
+            copied=_LASTING_FILES,
+            transient=[f"{NOTE_PREFIX}*"],
+            linked=worker_files,
+        )
         self._kept.insert(0, kept)
 
     def restore(self) -> list[Path]:

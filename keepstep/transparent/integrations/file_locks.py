@@ -6,6 +6,7 @@ same way, and removing one of those would let two processes in.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import zlib
@@ -39,7 +40,8 @@ def _note_held(path: str, abandoned_marker: str | None = None) -> None:
     if _is_in_cache(path):
         found = os.stat(path)
         lock = HeldLock(os.path.realpath(path), found.st_ino, found.st_ctime_ns, abandoned_marker)
-        _note_of(path).write_text(json.dumps(lock._asdict()))
+        with contextlib.suppress(OSError):  # a cleanup may just have removed the directory
+            _note_of(path).write_text(json.dumps(lock._asdict()))
 
 
 def _note_released(path: str) -> None:

@@ -193,7 +193,8 @@ class FileReplay:
         return self._copies.get((fate.destroyer, fate.path)) or self._copies.get((None, path))
 
     def _new_copy(self, path: str) -> str:
-        self._scratch = self._scratch or tempfile.mkdtemp(prefix="keepstep-repeated-")
+        if not posix.access(self._scratch, os.F_OK):  # there is none yet, or a cleanup has removed it
+            self._scratch = tempfile.mkdtemp(prefix="keepstep-repeated-")
         posix.mkdir(folder := f"{self._scratch}/{next(self._numbers)}")
         return f"{folder}/{os.path.basename(path)}"
 

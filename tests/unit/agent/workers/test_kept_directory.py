@@ -16,7 +16,9 @@ def linked():
 @pytest.fixture
 def kept(tmp_path, linked):
     root = tmp_path / "kept"
-    directory = KeptDirectory(root, folders=[root], copied=["state*"], linked=lambda: linked)
+    directory = KeptDirectory(
+        root, folders=[root], copied=["state*"], transient=["note*"], linked=lambda: linked
+    )
     directory.restore()
     yield directory
     directory.close()
@@ -31,6 +33,17 @@ def test_newest_version_is_restored_after_each_cleanup(kept):
         shutil.rmtree(kept.root)
         assert kept.restore()
         assert {path.name: path.read_text() for path in kept.root.iterdir()} == {"state": "new"}
+
+
+def test_transient_file_comes_back_only_after_a_cleanup(kept):
+    for name in ("note-held", "note-released"):
+        (kept.root / name).touch()
+    kept.restore()
+    (kept.root / "note-released").unlink()
+    kept.restore()
+    shutil.rmtree(kept.root)
+    kept.restore()
+    assert [path.name for path in kept.root.iterdir()] == ["note-held"]
 
 
 def test_link_shows_later_writes_until_it_is_given_up(kept, linked):
