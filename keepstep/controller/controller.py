@@ -215,6 +215,11 @@ class Controller:
         }
 
     @property
+    def unsaved_steps(self) -> int:
+        """The committed steps that no checkpoint held when the job ended."""
+        return self._machine.state.lifecycle.unsaved_steps
+
+    @property
     def ended(self) -> bool:
         """Whether the job has ended, so that only the shutdown remains."""
         return self._end is not None

@@ -516,6 +516,9 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
     """Return the job's last line: its result, the steps lost, and the ledger head for later verification."""
     incidents = controller.incidents.all()
     lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
+    # An incident that has ended the job includes the steps that were not saved.
+    if not incidents or incidents[-1].get("resolution") not in ("unresolved", "unprotected", "observed"):
+        lost += controller.unsaved_steps
     again = sum(int(incident.get("steps_recomputed") or 0) for incident in incidents)
     count = counted(len(incidents), "incident")
     is_bound = lost and any(loss_is_upper_bound(incident.get("evidence") or {}) for incident in incidents)
@@ -524,5 +527,7 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
         if incidents
         else "no incident"
     )
+    if lost and not incidents and controller.spec.checkpoints is not None:
+        what += f", {counted(lost, 'step')} lost"
     ended = "finished" if code == 0 else f"ended with exit code {code}"
     return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; ledger head {head[:16]}"

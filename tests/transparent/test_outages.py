@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from keepstep.exit_codes import EXIT_TEMPFAIL
 from tests.support.waiting import wait_until
 from tests.transparent.harness import (
     Call,
@@ -97,3 +98,48 @@ def test_resume_waits_for_its_data(tmp_path: Path, read: str) -> None:
     with data_returning(tmp_path, job):
         second = run_protected(tmp_path / "protected", job, after=first)
     assert_continues(baseline, first, second)
+
+
+@pytest.mark.parametrize("layout", ["", "--fsdp"])
+def test_outage_on_all_ranks_costs_no_step_with_checkpoints(tmp_path: Path, layout: str) -> None:
+    job = job_with_data(
+        tmp_path, f"--read steps --readers 01 {layout}", SMALL_ROWS, checkpoints=tmp_path / "checkpoints"
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    with data_returning(tmp_path, job):
+        run = run_protected(tmp_path / "protected", job, [remove_data(tmp_path)])
+    assert_continues(baseline, run)
+    assert {incident["steps_lost"] for incident in run.incidents} == {0}
+
+
+def assert_resumes_without_loss(folder: Path, baseline: Outcome, failed: Outcome) -> None:
+    assert "is saved, and the same command resumes" in failed.ledger("end")[0]["reason"], failed.describe()
+    assert not any(incident["steps_lost"] for incident in failed.incidents)
+    resumed = run_protected(folder / "resumed", failed.job, after=failed)
+    assert_continues(baseline, failed, resumed)
+    assert "no step was lost" in resumed.console
+
+
+@pytest.mark.parametrize("ranks", ["1", "01"])
+@pytest.mark.parametrize("layout", ["", "--fsdp"])
+def test_job_is_saved_before_an_exception_ends_it(tmp_path: Path, layout: str, ranks: str) -> None:
+    job = job_with_data(tmp_path, layout, checkpoints=tmp_path / "checkpoints")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    for rank in ranks:
+        (tmp_path / f"data/small-gpu-{rank}").touch()
+    failed = run_protected(tmp_path / "failed", job)
+    assert failed.exit_code == 1, failed.describe()
+    for rank in ranks:
+        (tmp_path / f"data/small-gpu-{rank}").unlink()
+    assert_resumes_without_loss(tmp_path, baseline, failed)
+
+
+def test_job_is_saved_before_a_long_outage_ends_it(tmp_path: Path) -> None:
+    job = job_with_data(
+        tmp_path, "--fsdp", options=("--timeouts", "setup=3"), checkpoints=tmp_path / "checkpoints"
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    failed = run_protected(tmp_path / "failed", job, [remove_data(tmp_path), Kill(6)])
+    assert failed.exit_code == EXIT_TEMPFAIL, failed.describe()
+    (tmp_path / "away").rename(tmp_path / "data")
+    assert_resumes_without_loss(tmp_path, baseline, failed)

@@ -185,6 +185,7 @@ def classify(record: FailureRecord) -> Classification:
     at_most = at_most or loss_is_upper_bound(record.incident.get("evidence") or {})
     if outcome in (FailureOutcome.LOST, FailureOutcome.OBSERVED):
         lost = max(lost, int(record.end.get("steps", 0)) - (record.saved_step or 0))
+        lost = max(lost, int(record.end.get("unsaved_steps", 0)))
     if CHECKPOINT in (record.incident.get("evidence") or {}) or (
         record.saved_step and not record.uncounted_s
     ):

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
-from keepstep.core.job.checkpointing.last_save import give_up
+from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.fallback import has_progress, train_unprotected
@@ -30,7 +30,6 @@ from keepstep.core.job.protection.self_checks import (
     LOOP,
     SCRIPT,
     count_lost_steps,
-    end_unprotected,
     why_check_fails,
     why_not_recovered,
     why_unrecoverable,
@@ -56,6 +55,7 @@ from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exi
 from keepstep.core.job.sizes import smaller_size
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.job.waiting import wait_for, waiting_deadlines
+from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
 from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
@@ -76,8 +76,11 @@ def advance(state: JobState, now_s: float) -> None:
     advance_retries(state, now_s)
     advance_checkpoints(state, now_s)
     if state.phase is not JobPhase.OVER:
+        _roll_back_if_saved(state, now_s)
+    if state.phase is not JobPhase.OVER:
         _advance(state, now_s)
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
+        advance_retries(state, now_s)  # for workers that have waited for a save
         advance_resize(state, now_s)
     broadcast_changes(state, now_s)
     enforce_protection(state, now_s)
@@ -88,7 +91,7 @@ def _advance(state: JobState, now_s: float) -> None:
     phase = state.phase
     if phase.is_exiting:
         advance_shutdown(state, now_s)
-        if not state.phase.is_exiting:  # it restarts instead
+        if state.phase is JobPhase.STARTING:  # it restarts instead
             advance_startup(state, now_s)
     elif phase is JobPhase.FINISHING or all_exited_cleanly(state):
         advance_finish(state, now_s)
@@ -294,11 +297,40 @@ def _name_ranks(ranks: Sequence[int]) -> str:
 def _give_up(state: JobState, why: str, now_s: float) -> None:
     """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
     restarts = state.transparent or state.checkpoints.saved_step > 0
-    if restarts and state.incident is not None and (may_restart_all(state, now_s) or smaller_size(state)):
-        count_lost_steps(state)
-        _restart(state, "rollback", f"{state.incident.reason}; {why_not_recovered(state, why)}", now_s)
+    rolls_back = (
+        restarts and state.incident is not None and bool(may_restart_all(state, now_s) or smaller_size(state))
+    )
+    death = state.incident.reason if state.incident is not None else "a worker was lost"
+    last = LastSave(
+        exit_code=state.recovery.last_exit_code or 1,
+        reason=f"{death}; {why_not_recovered(state, why)}",
+        resolution="unprotected",
+        rolls_back=rolls_back,
+        may_not_resume=state.recovery.snapshot_failed or bool(state.verification.why_unrestorable()),
+    )
+    count_lost_steps(state)
+    # A new checkpoint would take the place of an older snapshot that may work, or of a start without a warm-up.
+    hinders_rollback = rolls_back and (last.may_not_resume or not state.has_checkpoint)
+    if not hinders_rollback and not why_unrecoverable(state, state.gone()) and save_first(state, last, now_s):
+        return
+    if rolls_back:
+        _restart(state, "rollback", last.reason, now_s)
     else:
-        end_unprotected(state, why, now_s)
+        state.close_incident(now_s, last.resolution)
+        state.end(last.exit_code, last.reason, now_s)
+
+
+def _roll_back_if_saved(state: JobState, now_s: float) -> None:
+    """Restart all ranks once the save before a rollback is over, whether or not it has succeeded."""
+    last = state.checkpoints.last
+    if last is None or not (last.rolls_back and last.outcome):
+        return
+    state.checkpoints.clear_last_save()
+    if state.phase is JobPhase.RUNNING:
+        if state.incident is None:  # late reports of the ranks have closed it
+            state.open_incident("complaint", last.reason, now_s, None, None)
+        is_free = state.outage is not None and state.outage.restarts_all and state.has_checkpoint
+        restart_all_ranks(state, "rollback", last.reason, now_s, counted=not is_free)
 
 
 def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
@@ -436,7 +468,13 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"
         count_lost_steps(state)
-        _restart(state, "rollback", f"{reason}; {why_not_recovered(state, why)}", now_s)
+        last = LastSave(
+            exit_code=state.recovery.last_exit_code or 1,
+            reason=f"{reason}; {why_not_recovered(state, why)}",
+            rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
+        )
+        if not save_first(state, last, now_s):
+            _restart(state, "rollback", last.reason, now_s)
 
 
 def _describe_unreachable(state: JobState) -> str:

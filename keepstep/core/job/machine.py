@@ -472,7 +472,10 @@ def _is_expected_stall(state: JobState, event: WorkerSuspected, now_s: float) ->
     Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is
     really hung, its agent reports it again in the next generation.
     """
-    waits = (bool(state.waiting or state.checkpoints.last) and bool(state.gone())) or awaits_replacement(
-        state, event.worker, now_s
+    last = state.checkpoints.last
+    waits = (
+        (bool(state.waiting or last) and bool(state.gone()))
+        or (last is not None and last.emergency_save is not None)
+        or awaits_replacement(state, event.worker, now_s)
     )
     return waits and event.evidence.get("state") != STOPPED

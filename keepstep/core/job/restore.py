@@ -6,7 +6,6 @@ must stay readable, so the strings matched here cannot change.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -140,13 +139,10 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.resize.node_joined()
         case "shrinking":
             state.checkpoints.last = LastSave(
-                exit_code=0,
-                reason=str(body["reason"]),
-                signal="",
-                until_s=math.inf,
-                shrinks=True,
-                is_repeat=True,
+                exit_code=0, reason=str(body["reason"]), shrinks=True, is_repeat=True
             )
+        case "giving_up":
+            state.checkpoints.last = LastSave(**body["save"], is_repeat=True)
         case "resize":
             state.checkpoints.last = None
             state.lifecycle.restart()
@@ -157,6 +153,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
         case "prior_updates":
             state.resize.prior_updates = int(body["updates"])
         case "restart":
+            state.checkpoints.last = None
             state.lifecycle.restart()
             state.progress.setup_over = False
             state.checkpoints.loading = set()

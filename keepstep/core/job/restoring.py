@@ -148,6 +148,7 @@ def _count_failure(
     tries = sum(one["rank"] == rank for one in failures)
     if (not retry or tries >= state.config.start_failure_limit) and not _has_donor(state, rank):
         state.recovery.unrestorable = reason
+        state.recovery.snapshot_failed |= not retry
 
 
 def _has_donor(state: JobState, rank: int) -> bool:

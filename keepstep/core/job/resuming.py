@@ -248,7 +248,8 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
                 f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning"
             )
         if state.incident is not None:
-            state.incident.steps_lost = lost
+            state.incident.reached_step = max(state.incident.reached_step, reached)
+            state.incident.steps_lost = state.incident.reached_step - step
             state.incident.evidence[CHECKPOINT] = {"name": generation.checkpoint, "step": step}
             state.persist("incident_phase", state.incident.body())
     elif reached:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
+from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.early_exit import end_or_check_again
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.restart_budget import may_restart_all
-from keepstep.core.job.protection.self_checks import count_lost_steps
+from keepstep.core.job.protection.self_checks import count_lost_steps, protection
 from keepstep.core.job.restoring import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
@@ -54,6 +55,8 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
         try_another_size(state, ending.reason, now_s)
         return
     training = not state.lifecycle.restarting and not state.lifecycle.finishing
+    if training and _saves_after_failure(state, replace(ending, exit_code=code), now_s):
+        return
     requested = state.transparent and not state.config.default_restart_budget
     if not (requested and training and may_restart_all(state, now_s)):
         end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
@@ -65,6 +68,20 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
         incident.evidence[SCRIPT_ERROR] = ending.by == "script"
     count_lost_steps(state)
     restart_all_ranks(state, "rollback", ending.reason, now_s)
+
+
+def _saves_after_failure(state: JobState, ending: PendingExit, now_s: float) -> bool:
+    """Have the other ranks save after an error that allowed no retry, and return whether they do."""
+    if ending.follows_save or ending.awaits is None or not protection(state).on:
+        return False
+    state.lifecycle.cancel_ending()
+    if state.checkpoints.last is None and save_before_ending(
+        state, replace(ending, keeps_exit_code=True), now_s, needs_replicas=True
+    ):
+        state.kill(ending.awaits, ending.reason)
+        return True
+    state.lifecycle.begin_ending(ending)
+    return False
 
 
 def _release_survivors(state: JobState) -> None:
@@ -214,6 +231,8 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
         return  # it is being killed for the restart, and so are its peers
     if is_warming_up(state, event.worker) and not event.hardware:
         return  # its exit counts as a failed warm-up
+    if state.checkpoints.last is not None and state.checkpoints.last.emergency_save is not None:
+        return  # the save has aborted its step, and may not need this worker
     name = state.name(event.worker)
     cause = error_line(event.summary)
     worker.step = max(worker.step, event.step)

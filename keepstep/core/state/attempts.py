@@ -62,6 +62,7 @@ class StorageOutage:
 
     Attributes:
         blocks_training: Whether ranks wait, and not only spares or migrations.
+        restarts_all: Whether too many ranks have failed for a replacement, so that all resume from a checkpoint.
         has_timed_out: Whether an attempt has failed after `until_s`.
         error: The first error of the latest attempt, and its node.
         workers: Those that have failed on storage.
@@ -71,6 +72,7 @@ class StorageOutage:
     since_s: float
     until_s: float
     blocks_training: bool
+    restarts_all: bool = False
     has_timed_out: bool = False
     retry_at_s: float = -math.inf
     error: str = ""

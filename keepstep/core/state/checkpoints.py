@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.events import OwnCheckpointChecked
+from keepstep.core.state.lifecycle import PendingExit
 
 NOTE = "checkpoint"  # `about` of the ledger's notes
 MAX_CLOSED_SAVES = 16
@@ -71,22 +73,43 @@ class EmergencySaveOffers:
 
 @dataclass(slots=True, kw_only=True)
 class LastSave:
-    """The save that precedes the job's exit, or its restart on fewer nodes if it `shrinks`.
+    """The save that precedes the job's exit, a rollback, or its restart on fewer nodes if it `shrinks`.
 
     Attributes:
         signal: The stop signal to forward afterwards; empty if the job is giving up.
+        by: As in `JobState.end`.
+        resolution: That of the open incident, if the job ends afterwards.
+        ending: The script's failure, whose handling continues afterwards.
+        needs_replicas: A rank may have failed within its update, so its mirror is not trusted.
+        may_not_resume: A replacement could not restore a snapshot of this job, so its steps count as lost.
         outcome: How the save ended, as a clause for the job's last line.
         is_repeat: An earlier controller began the emergency save, and may have left files under its name.
     """
 
     exit_code: int
     reason: str
-    signal: str
-    until_s: float
+    signal: str = ""
+    until_s: float = math.inf
+    by: str = ""
+    resolution: str = "unresolved"
+    ending: PendingExit | None = None
+    rolls_back: bool = False
+    needs_replicas: bool = False
+    may_not_resume: bool = False
     emergency_save: EmergencySaveOffers | None = None
     outcome: str = ""
     shrinks: bool = False
     is_repeat: bool = False
+
+    @property
+    def restarts(self) -> bool:
+        """Whether the job goes on afterwards, with new workers."""
+        return self.shrinks or self.rolls_back
+
+    def body(self) -> dict[str, Any]:
+        """Return the fields with which a new controller repeats the save."""
+        names = ("exit_code", "reason", "by", "resolution", "rolls_back", "needs_replicas", "may_not_resume")
+        return {name: getattr(self, name) for name in names}
 
 
 @dataclass(slots=True, kw_only=True)

@@ -178,6 +178,7 @@ class Incident:
     target: int | None = None
     verdict: str = ""
     steps_lost: int = 0
+    reached_step: int = 0  # before the incident's first rollback; not in the ledger
     steps_recomputed: int = 0
     bit_exact: bool = True
     inexact_reason: str = ""

@@ -534,12 +534,19 @@ class JobState:
     def close_incident(self, now_s: float, resolution: str | None = None) -> Incident | None:
         incident, self.incident = self.incident, None
         if incident is not None:
-            if resolution in ("unresolved", "unprotected") and self.config.checkpoints is not None:
-                incident.steps_lost = max(0, incident.steps_lost - self.checkpoints.saved_step)
+            if resolution in ("unresolved", "unprotected"):
+                incident.steps_lost = self._unsaved_steps(max(incident.steps_lost, incident.reached_step))
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())
         self.failed_generations = FailedGenerations()
         return incident
+
+    def _unsaved_steps(self, reached: int = 0) -> int:
+        """Return the steps that the job loses if it ends now. It may have `reached` a later step before."""
+        checkpoints = self.checkpoints
+        is_damaged = (checkpoints.totals.newest or {}).get("name") in checkpoints.rejected
+        kept = 0 if is_damaged else max(checkpoints.saved_step, self.start_step)
+        return max(0, max(reached, checkpoints.reached, self.committed_steps()) - kept)
 
     def record_end(self, exit_code: int, by: str, now_s: float) -> None:
         """Tell the next run in the checkpoint directory how this one ended."""
@@ -578,11 +585,18 @@ class JobState:
             exit_code, by = EXIT_UNPROTECTED, "usage"
             reason = f"--require-protection is set, and the job was never protected: {reason}"
         body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
+        # Without --checkpoint-dir, a script that is stopped or leaves by itself has usually saved its own state.
+        is_planned = self.config.checkpoints is None and by in ("stop", "exit")
+        unsaved_steps = (
+            0 if not exit_code or is_planned or self.lifecycle.finishing else self._unsaved_steps()
+        )
+        if unsaved_steps:
+            body["unsaved_steps"] = unsaved_steps
         self.persist("end", body | ({"signal": signal} if signal else {}))
         self.log(reason, "info" if exit_code == 0 or signal == API_STOP else "error")
-        self.conclude(EndJob(exit_code=exit_code, reason=reason))
+        self.conclude(EndJob(exit_code=exit_code, reason=reason), unsaved_steps)
 
-    def conclude(self, result: EndJob) -> None:
+    def conclude(self, result: EndJob, unsaved_steps: int = 0) -> None:
         """Carry out an end that the ledger has recorded."""
-        self.lifecycle.end(result)
+        self.lifecycle.end(result, unsaved_steps)
         self.actions.append(result)

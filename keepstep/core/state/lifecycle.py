@@ -49,6 +49,7 @@ class PendingExit:
     until_s: float
     awaits: int | None = None
     keeps_exit_code: bool = False
+    follows_save: bool = False  # the survivors have already been asked to save
     by: str = ""
     signal: str = ""
 
@@ -65,6 +66,7 @@ class Lifecycle:
         ending: The exit that a failure of the script has asked for.
         stopping: The exit that a stop request has asked for.
         over: How the job has ended.
+        unsaved_steps: The committed steps that no checkpoint held then.
     """
 
     _base_phase: JobPhase = JobPhase.NEW  # NEW, STARTING or RUNNING
@@ -72,6 +74,7 @@ class Lifecycle:
     ending: PendingExit | None = None
     stopping: PendingExit | None = None
     over: EndJob | None = None
+    unsaved_steps: int = 0
 
     @property
     def phase(self) -> JobPhase:
@@ -120,8 +123,9 @@ class Lifecycle:
     def begin_stopping(self, pending_exit: PendingExit) -> None:
         self.stopping = pending_exit
 
-    def end(self, result: EndJob) -> None:
+    def end(self, result: EndJob, unsaved_steps: int = 0) -> None:
         self.over = result
+        self.unsaved_steps = unsaved_steps
 
 
 @dataclass(slots=True, kw_only=True)

@@ -65,6 +65,7 @@ class RecoveryState:
         in_place: By survivor that has exited, its successor on the same slot.
         in_place_until_s: How long such a successor waits for a killed worker to leave the slot.
         unrestorable: Why no worker can restore a vacant rank.
+        snapshot_failed: Whether the cause lies in the rank's snapshot, and not in its warm-up.
     """
 
     failure_report: FailureReport | None = None
@@ -76,6 +77,7 @@ class RecoveryState:
     in_place: dict[int, int | None] = field(default_factory=dict)
     in_place_until_s: float = 0.0
     unrestorable: str | None = None
+    snapshot_failed: bool = False
 
     def add_report(self, report: FailureReport) -> None:
         """Keep the report if it is the first of its generation."""
@@ -107,6 +109,7 @@ class RecoveryState:
         self.failure_report = None
         self.gather_until_s = None
         self.unrestorable = None
+        self.snapshot_failed = False
 
 
 @dataclass(slots=True, kw_only=True)

@@ -191,6 +191,8 @@ class SnapshotCheckpointer:
             record, lineage = self._record, machine.lineage
             if record is None or not machine.has_state or record.state.step + 1 != lineage.step:
                 return None
+            if not session.retries_exceptions:  # its update may have raised halfway
+                return None
         return lineage.step, lineage.digest
 
     def save(self, name: str, rank: int) -> int:

@@ -169,10 +169,10 @@ class ExitHooks:
                 published=session.segment.published,
             )
         )
-        if not self._retry_refused.wait(RETRY_DECISION_S):
-            session.log(
-                f"the step is not retried: the controller has not answered in {RETRY_DECISION_S:.0f} s"
-            )
+        # The controller may have the last step saved before it answers.
+        limit_s = RETRY_DECISION_S + (session.checkpoints.timeout_s if session.checkpoints.enabled else 0.0)
+        if not self._retry_refused.wait(limit_s):
+            session.log(f"the step is not retried: the controller has not answered in {limit_s:.0f} s")
 
     def _hardware_cause(self, error: BaseException) -> BaseException | None:
         fabric = self._session.fabric

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration import jobs
+from tests.support.checkpoints import assert_continues
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400), pytest.mark.usefixtures("prefork")]
 
@@ -52,12 +53,47 @@ def test_passing_exceptions_cost_no_step(run, mode):
 
 @both_modes
 def test_recurring_exception_ends_the_job_with_its_exit_code(run, mode):
-    job = run(mode, "ddp", "handled_storage:1:7:always", status=7)
+    job = run(mode, "ddp", "bad_batch:1:7:always", status=7)
     [end] = job.ledger("end")
-    assert end["by"] == "script" and "worker 1 at step 7: OSError" in end["reason"]
-    assert "in storage" in job.output.partition("the retry has failed")[2]
+    assert end["by"] == "script" and "worker 1 at step 7: ValueError" in end["reason"]
+    assert "in bad_batch" in job.output.partition("the retry has failed")[2]
     assert "the exit handler ran" in job.output
     assert [failure["supported"] for failure in failures_of(job)] == [False]
+    assert "1 incident, 7 steps lost" in job.output
+    assert [failure["steps_lost"] for failure in failures_of(job)] == [7]
+
+
+def test_steps_count_as_lost_if_a_job_ends_after_a_recovery(run):
+    job = run("transparent", "ddp", "storage:1:4 bad_batch:0:9 bad_batch:1:9", status=7)
+    assert "1 incident, 9 steps lost" in job.output
+
+
+@pytest.mark.parametrize("faults", ["outage:1:0:always die:1:7", "outage:1:7:always storage:1:7"])
+def test_model_aware_replacement_waits_for_storage(run, faults):
+    job = run("model-aware", "ddp", faults, spares=0)
+    assert job.output.count("trying again in") == 4, job.output
+
+
+@pytest.mark.parametrize(
+    ("mode", "layout", "faults"),
+    [
+        ("model-aware", "ddp", "bad_batch:1:7:always"),
+        ("model-aware", "fsdp", "bad_batch:1:7:always"),
+        ("model-aware", "fsdp", "die:1:7:always"),
+        ("model-aware", "ddp", "storage:1:after-6"),
+        ("transparent", "ddp", "storage:1:update-6"),
+    ],
+)
+def test_job_that_is_given_up_resumes_from_its_last_step(tmp_path, session_dir, mode, layout, faults):
+    arguments = (SCRIPT, mode, layout)
+    shared = {"ranks": 2, "spares": 1, "options": ("--checkpoint-dir", str(tmp_path / "saved"))}
+    failed = jobs.run_job(tmp_path / "failed", arguments, env={"TEST_FAULTS": faults}, **shared)
+    assert failed.status != 0 and "step 7 is saved" in failed.output, failed.output
+    assert [failure["steps_lost"] for failure in failures_of(failed)] == [0]
+    on_no_rank = faults.replace(":1:", ":9:")  # the faults also select the optimizer's class
+    resumed = jobs.run_job(tmp_path / "resumed", arguments, env={"TEST_FAULTS": on_no_rank}, **shared)
+    assert resumed.status == 0, resumed.output
+    assert_continues(jobs.reference(session_dir, arguments, 2).reports, [resumed.reports], [7])
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,19 @@ def handled_storage():
         sys.exit(7)
 
 
+def outage():
+    """Fail in four workers that are not the job's first ranks."""
+    if 2 <= int(os.environ["KEEPSTEP_WORKER"]) < 6:
+        storage()
+
+
+def bad_batch():
+    try:
+        raise ValueError("the batch is too large")
+    except ValueError:
+        sys.exit(7)
+
+
 def deliberate_exit():
     sys.exit(7)
 

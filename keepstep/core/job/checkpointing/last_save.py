@@ -1,4 +1,4 @@
-"""Save the last committed step before the job stops on a signal, or shrinks or gives up for lack of a spare.
+"""Save the last committed step before the job stops on a signal, shrinks, rolls back or gives up.
 
 With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
 failed step it is an emergency save: the survivors that are furthest write their own parts and those of all other ranks.
@@ -7,6 +7,7 @@ failed step it is an emergency save: the survivors that are furthest write their
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.events import CheckpointOffered, StopRequested
@@ -20,10 +21,11 @@ from keepstep.core.job.checkpointing.saving import (
     why_cannot_save,
 )
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
-from keepstep.core.job.restoring import is_warming_up
+from keepstep.core.job.restoring import can_restore, is_warming_up
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import PendingExit
 from keepstep.core.state.nodes import AgentConnectionState
 
 
@@ -33,15 +35,17 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
     if event.hard or event.refusal or not (checkpoints.last or _can_save(state)):
         checkpoints.last = checkpoints.request = None
         stop_workers(state, event, now_s)
-    elif checkpoints.last is None or checkpoints.last.shrinks:
+    elif checkpoints.last is None or checkpoints.last.restarts or checkpoints.last.ending:
         signal = event.signal or "SIGTERM"
-        shrink_save = checkpoints.last
+        earlier_save = checkpoints.last
         growth_save = state.resize.take_save()
-        last = _begin(state, 0, f"stopping on {signal}", signal, now_s)
-        # A save for a resize that is under way becomes the last one.
-        if shrink_save is not None:
-            last.emergency_save = shrink_save.emergency_save
-            last.is_repeat = shrink_save.is_repeat
+        last = LastSave(exit_code=0, reason=f"stopping on {signal}", signal=signal)
+        _begin(state, last, now_s)
+        # A save after which the job might have restarted becomes the last one.
+        if earlier_save is not None:
+            last.emergency_save = earlier_save.emergency_save
+            last.needs_replicas = earlier_save.needs_replicas
+            last.is_repeat = earlier_save.is_repeat
         elif growth_save is not None:
             checkpoints.set_trigger(growth_save.name, "stop")
 
@@ -52,20 +56,45 @@ def save_to_shrink(state: JobState, reason: str, now_s: float) -> bool:
         return False
     # The survivors never train again, so a later controller must not give their peers' ranks to spares.
     state.persist("note", {"about": "shrinking", "reason": reason})
-    last = _begin(state, 0, reason, "", now_s, shrinks=True)
+    last = LastSave(exit_code=0, reason=reason, shrinks=True)
+    _begin(state, last, now_s)
     _save(state, last, now_s)
     return True
 
 
-def give_up(state: JobState, exit_code: int, reason: str, now_s: float) -> None:
+def give_up(state: JobState, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
     """End the job, after the survivors have saved the last committed step if they can."""
-    if state.incident is not None:  # closing it subtracts the steps that a checkpoint holds by then
-        state.incident.steps_lost = max(state.incident.steps_lost, state.committed_steps())
-    if _can_save(state):
-        _begin(state, exit_code, reason, "", now_s)
-        advance_last_save(state, now_s)
-    else:
-        state.end(exit_code, reason, now_s)
+    if not save_first(state, LastSave(exit_code=exit_code, reason=reason, by=by), now_s):
+        state.end(exit_code, reason, now_s, by=by)
+
+
+def save_before_ending(
+    state: JobState, ending: PendingExit, now_s: float, *, needs_replicas: bool = False
+) -> bool:
+    """Like `save_first`, for a failure of the script."""
+    last = LastSave(
+        exit_code=ending.exit_code,
+        reason=ending.reason,
+        by=ending.by,
+        ending=ending,
+        needs_replicas=needs_replicas,
+    )
+    return save_first(state, last, now_s)
+
+
+def save_first(state: JobState, last: LastSave, now_s: float) -> bool:
+    """Begin the save before an end or a rollback. If this returns False, there is none, and the caller goes ahead."""
+    if state.checkpoints.last is not None:
+        return True  # that save decides what follows
+    if not _can_save(state):
+        return False
+    # The survivors never train again, so a later controller must not try to recover.
+    state.persist("note", {"about": "giving_up", "save": last.body()})
+    _begin(state, last, now_s)
+    _save(state, last, now_s)
+    if last.may_not_resume:
+        state.close_incident(now_s, last.resolution)
+    return True
 
 
 def _can_save(state: JobState) -> bool:
@@ -77,19 +106,15 @@ def _can_save(state: JobState) -> bool:
     return state.committed_steps() > state.start_step
 
 
-def _begin(
-    state: JobState, exit_code: int, reason: str, signal: str, now_s: float, *, shrinks: bool = False
-) -> LastSave:
+def _begin(state: JobState, last: LastSave, now_s: float) -> None:
     timeout_s = settings(state).timeout_s
-    last = state.checkpoints.last = LastSave(
-        exit_code=exit_code, reason=reason, signal=signal, until_s=now_s + timeout_s, shrinks=shrinks
-    )
+    last.until_s = now_s + timeout_s
+    state.checkpoints.last = last
     state.stop_waiting()
-    state.log(f"{reason}: saving a checkpoint first (timeout {timeout_s:.0f} s)", "warning")
+    state.log(f"{last.reason}: saving a checkpoint first (timeout {timeout_s:.0f} s)", "warning")
     connected = (name for name, node in state.nodes.items() if node.link is AgentConnectionState.CONNECTED)
-    if not shrinks:
+    if not last.restarts and last.ending is None:
         state.actions.extend(StayForCheckpoint(node=name) for name in connected)
-    return last
 
 
 def advance_last_save(state: JobState, now_s: float) -> None:
@@ -103,13 +128,19 @@ def advance_last_save(state: JobState, now_s: float) -> None:
         last.outcome = unsaved_outcome(state)
     if not last.outcome and not state.lifecycle.finishing:  # a job that finishes in time needs no checkpoint
         _save(state, last, now_s)
-    if not last.outcome or last.shrinks:
+    if not last.outcome or last.restarts:
         return
     checkpoints.last = checkpoints.request = None
     if last.signal:
         stop_workers(state, StopRequested(signal=last.signal), now_s, last.outcome)
+        return
+    reason = f"{last.reason}; {last.outcome}"
+    if last.ending is not None:
+        until_s = now_s + state.config.exit_wait_s
+        state.lifecycle.begin_ending(replace(last.ending, reason=reason, until_s=until_s, follows_save=True))
     else:
-        state.end(last.exit_code, f"{last.reason}; {last.outcome}", now_s)
+        state.close_incident(now_s, last.resolution)
+        state.end(last.exit_code, reason, now_s, by=last.by)
 
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:
@@ -122,7 +153,10 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
             # A rank that reports a failure may have missed the barrier, and then never writes its part.
             if save.trigger == "stop" and save.generation == running and (report is None or save.committer):
                 return  # it fails if one of its writers is lost
-        if not state.gone() and report is None and not last.is_repeat:
+        has_failed = (
+            state.gone() or report or last.ending or last.rolls_back or state.exception_retries.pending
+        )
+        if not has_failed and not last.is_repeat:
             request_save(state, now_s, stop=True)
             return
         last.emergency_save = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
@@ -140,6 +174,10 @@ def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
     state.checkpoints.request = None
     workers = state.members.workers
     asked = [n for n in state.member_ranks if workers[n].active and not is_warming_up(state, n)]
+    # A rank that has raised has run its `finally` blocks. Only transparent mode keeps its committed state then.
+    raised = state.exception_retries.pending.keys() & asked
+    if not state.transparent or (len(raised) < len(asked) and can_restore(state, raised)):
+        asked = [number for number in asked if number not in raised]
     if why_check_fails(state, SCRIPT):
         asked = []  # a failed step cannot be undone
     missing = tuple(sorted(set(range(state.config.world_size)) - {state.member_ranks[n] for n in asked}))
@@ -178,6 +216,10 @@ def _assign_writers(
         writer = holders.get(rank)
         if writer is None:  # a replica has its shard, and anyone can read its mirror
             replicas = [holders[other] for other in state.replicas_of(rank) if other in holders]
+            if last.needs_replicas and not replicas:
+                state.log(f"rank {rank} may have failed within its update, and has no live replica", "error")
+                last.outcome = unsaved_outcome(state)
+                return
             writer = min(replicas or parts, key=lambda worker: len(parts[worker]))
             parts[writer].append(rank)
         writers.append(writer)
@@ -193,6 +235,6 @@ def last_save_deadlines(state: JobState) -> list[float | None]:
     if last is None:
         return []
     return [
-        last.until_s,
+        0.0 if last.outcome else last.until_s,
         last.emergency_save.until_s if last.emergency_save and not state.lifecycle.finishing else None,
     ]

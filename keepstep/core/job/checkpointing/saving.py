@@ -198,6 +198,8 @@ def saved_outcome(state: JobState, step: int) -> str:
     """Describe a successful last save."""
     if (state.checkpoints.totals.newest or {}).get("has_nan"):
         return f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
+    if state.checkpoints.last is not None and state.checkpoints.last.may_not_resume:
+        return f"step {step} is saved, but a resume may fail in the same way"
     return f"step {step} is saved, and the same command resumes from it"
 
 

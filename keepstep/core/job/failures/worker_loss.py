@@ -10,9 +10,11 @@ import signal
 
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.events import WorkerSuspected
+from keepstep.core.job.checkpointing.last_save import save_first
 from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.job.protection.copies import has_state, survives_without_workers
+from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.restoring import (
     exited_to_restart,
     is_warming_up,
@@ -27,6 +29,7 @@ from keepstep.core.job.scheduling.spare_checks import (
 )
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import blame_for_exit, exit_code_of
+from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.incident import Victim
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase, PendingExit
@@ -227,7 +230,13 @@ def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: f
         return
     why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
     if not state.transparent:
-        state.end_or_resize(state.recovery.last_exit_code, f"{victim.reason}: {why}", now_s)
+        last = LastSave(exit_code=state.recovery.last_exit_code, reason=f"{victim.reason}: {why}")
+        if (
+            state.is_trying_size
+            or why_unrecoverable(state, [victim.worker])
+            or not save_first(state, last, now_s)
+        ):
+            state.end_or_resize(last.exit_code, last.reason, now_s)
         return
     assert state.incident is not None
     first = next(other for other in state.incident.victims if other.rank == victim.rank)

@@ -130,15 +130,6 @@ def why_not_recovered(state: JobState, why: str) -> str:
     return f"the recovery failed: {why}"
 
 
-def end_unprotected(state: JobState, why: str, now_s: float) -> None:
-    """End the job with the dead worker's exit code, as would happen without Keepstep."""
-    death = state.incident.reason if state.incident is not None else "a worker was lost"
-    reason = f"{death}; {why_not_recovered(state, why)}"
-    count_lost_steps(state)
-    state.close_incident(now_s, "unprotected")
-    state.end(state.recovery.last_exit_code or 1, reason, now_s)
-
-
 def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     """Record a failed self-check. It is logged once until it passes again."""
     failing = state.protection.self_checks.setdefault(event.worker, {})

@@ -13,8 +13,10 @@ from collections.abc import Sequence
 
 from keepstep.core.actions import RefuseRetry
 from keepstep.core.events import ExceptionRaised, RestoreFailed, ScriptFailed
+from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published
+from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.restoring import (
     can_replace,
     can_restore,
@@ -22,7 +24,7 @@ from keepstep.core.job.restoring import (
     reserve_own_slot,
     restore_failed,
 )
-from keepstep.core.job.retries.storage import retry_replacement
+from keepstep.core.job.retries.storage import restart_after_outage, retry_replacement
 from keepstep.core.job.shutdown import script_failed
 from keepstep.core.state.incident import EXCEPTION, MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
@@ -56,8 +58,9 @@ def _replace_after_storage_error(state: JobState, error: ExceptionRaised, now_s:
     worker = state.members.workers[error.worker]
     if not worker.active or not _is_training(state) or not can_restore(state, {error.worker}):
         return False
-    incident = state.incident
-    if incident is not None and error.worker in incident.replacements.values():
+    if _is_rolling_back(state):
+        return False
+    if state.incident is not None:
         # A warm-up can succeed during an outage, because it reads other files than the step, or stored copies.
         retry_replacement(state, worker, error.storage_error, now_s)
         return True
@@ -69,6 +72,11 @@ def _replace_after_storage_error(state: JobState, error: ExceptionRaised, now_s:
     return error.hardware
 
 
+def _is_rolling_back(state: JobState) -> bool:
+    """Return whether all ranks have been restarted, and have yet to commit a step."""
+    return state.incident is not None and state.incident.resolution == "rollback"
+
+
 def _is_training(state: JobState) -> bool:
     return state.progress.setup_over and not (
         state.phase.is_past_training or state.checkpoints.last or state.recovery.announced_exits
@@ -78,32 +86,64 @@ def _is_training(state: JobState) -> bool:
 def advance_retries(state: JobState, now_s: float) -> None:
     """Answer the waiting workers, if that is due. Call before anything can start a generation that includes them."""
     retries = state.exception_retries
-    if retries.decide_s is None:
+    if not retries.pending:
+        return
+    last = state.checkpoints.last
+    if last is not None and (last.emergency_save is not None or last.is_repeat):
+        retries.decide_s = None  # the save may need their state
         return
     is_training = _is_training(state)
     is_complete = len(retries.pending) >= state.config.world_size
     is_urgent = bool(state.incident or state.recovery.failure_report or state.gone())
-    if is_training and not (is_complete or is_urgent) and now_s < retries.decide_s:
+    if is_training and not (is_complete or is_urgent) and now_s < (retries.decide_s or now_s):
         return
     errors = [
         error
         for number, error in retries.pending.items()
         if state.is_member(number) and state.members.workers[number].active
     ]
-    retries.pending = {}
     retries.decide_s = None
-    if errors and is_training and _are_from_repetition(state, errors):
+    if errors and is_training:
+        _decide(state, errors, now_s)
+        if state.checkpoints.last is not None:
+            return
+    retries.pending = {}
+    state.actions.extend(
+        RefuseRetry(worker=error.worker) for error in errors if state.members.workers[error.worker].active
+    )
+
+
+def _decide(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
+    """Kill the workers for a retry, or begin a save. Otherwise they are left to fail."""
+    workers = [error.worker for error in errors]
+    has_snapshots = not why_unrecoverable(state, workers)
+    needs_all_ranks = (
+        len(workers) >= state.config.world_size
+        or _is_rolling_back(state)
+        or not can_restore(state, set(workers))
+    )
+    is_outage = all(error.storage_error for error in errors)
+    if is_outage and needs_all_ranks and has_snapshots and restart_after_outage(state, errors[0], now_s):
+        return
+    if _are_from_repetition(state, errors):
         has_recurred = any(_was_retried(state, error) for error in errors)
         if has_recurred or not _may_retry(state, errors, now_s):
             _fail_recovery(state, errors, now_s)
         else:
             _retry(state, errors, now_s)
-    elif (
-        errors and is_training and not _ends_retry(state, errors, now_s) and _may_retry(state, errors, now_s)
-    ):
+    elif (ending := _ending_of_failed_retry(state, errors, now_s)) is not None:
+        if not (has_snapshots and save_before_ending(state, ending, now_s)):
+            state.lifecycle.begin_ending(ending)
+    elif _may_retry(state, errors, now_s):
         _retry(state, errors, now_s)
-    else:
-        state.actions.extend(RefuseRetry(worker=error.worker) for error in errors)
+    elif has_snapshots and not any(error.hardware for error in errors):  # those exit as lost workers
+        first = errors[0]
+        ending = _ending_for(state, first, state.name(first.worker), first.worker, now_s)
+        if save_before_ending(state, ending, now_s):
+            state.log(
+                f"{state.name(first.worker)}: {error_line(first.summary)}\n{first.traceback}".rstrip(),
+                "error",
+            )
 
 
 def _are_from_repetition(state: JobState, errors: Sequence[ExceptionRaised]) -> bool:
@@ -141,31 +181,34 @@ def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: fl
         restore_failed(state, failure, now_s)
 
 
-def _ends_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> bool:
-    """End the job and return True if a retried exception has recurred, or if all other ranks have followed it."""
+def _ending_of_failed_retry(
+    state: JobState, errors: Sequence[ExceptionRaised], now_s: float
+) -> PendingExit | None:
+    """Return the job's exit if a retried exception has recurred, or if all other ranks have followed it."""
     steps = {error.step for error in errors}
     earlier = {rank: error for rank, error in state.exception_retries.retried.items() if error.step in steps}
     ranks = {state.member_ranks[error.worker] for error in errors}
     recurred = ranks & earlier.keys()
     if not earlier or not (recurred or len(ranks | earlier.keys()) == state.config.world_size):
-        return False
+        return None
     rank = min(recurred or earlier)
     original = earlier[rank]
     name = f"rank {rank}: worker {original.worker}"
     state.log(f"the retry has failed. The first error was in {name}\n{original.traceback}".rstrip(), "error")
     if state.incident is not None and all(victim.cause == EXCEPTION for victim in state.incident.victims):
         state.incident.evidence[SCRIPT_ERROR] = True
-    state.lifecycle.begin_ending(
-        PendingExit(
-            exit_code=original.exit_code,
-            reason=f"the script failed in {name} at step {original.step}: {error_line(original.summary)}",
-            until_s=now_s + state.config.exit_wait_s,
-            awaits=errors[0].worker,
-            keeps_exit_code=True,
-            by="script",
-        )
+    return _ending_for(state, original, name, errors[0].worker, now_s)
+
+
+def _ending_for(state: JobState, error: ExceptionRaised, name: str, awaits: int, now_s: float) -> PendingExit:
+    return PendingExit(
+        exit_code=error.exit_code,
+        reason=f"the script failed in {name} at step {error.step}: {error_line(error.summary)}",
+        until_s=now_s + state.config.exit_wait_s,
+        awaits=awaits,
+        keeps_exit_code=True,
+        by="script",
     )
-    return True
 
 
 def _may_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> bool:

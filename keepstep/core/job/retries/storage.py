@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.core.events import StorageFailed
+from keepstep.core.events import ExceptionRaised, StorageFailed
+from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.protection.copies import has_state
 from keepstep.core.job.restoring import assign_successor, reserve_own_slot
-from keepstep.core.job.startup import discard_ranks
+from keepstep.core.job.startup import discard_ranks, restart_all_ranks
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.attempts import StorageOutage
+from keepstep.core.state.checkpoints import LastSave
+from keepstep.core.state.incident import EXCEPTION
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.text import error_line
@@ -41,10 +44,29 @@ def retry_replacement(state: JobState, worker: Worker, summary: str, now_s: floa
     """Kill a member whose state exists elsewhere. Its successor starts after a pause."""
     _record_failure(state, worker, summary, now_s, blocks_training=True)
     reserve_own_slot(state, worker, now_s)
+    state.kill(worker.number, summary)
+
+
+def restart_after_outage(state: JobState, error: ExceptionRaised, now_s: float) -> bool:
+    """Save, and resume after a pause, because the last holders of a shard have failed. Returns False if it cannot."""
+    if not state.transparent or state.config.checkpoints is None or state.verification.why_unrestorable():
+        return False
+    worker = state.members.workers[error.worker]
+    outage = _record_failure(state, worker, error.storage_error, now_s, blocks_training=True)
+    outage.restarts_all = True
+    reason = f"{state.name(worker.number)} failed on storage ({outage.error}), and cannot be replaced alone"
+    state.open_incident(EXCEPTION, reason, now_s, None, None)
+    state.recovery.script_failed(error.exit_code)
+    if outage.has_timed_out:
+        give_up(state, EXIT_TEMPFAIL, _describe_timeout(state, outage), now_s)
+    elif not save_first(state, LastSave(exit_code=error.exit_code, reason=reason, rolls_back=True), now_s):
+        restart_all_ranks(state, "rollback", reason, now_s, counted=not state.has_checkpoint)
+    return True
 
 
 def _retry_spare(state: JobState, worker: Worker, summary: str, now_s: float) -> None:
     outage = _record_failure(state, worker, summary, now_s, blocks_training=bool(state.gone()))
+    state.kill(worker.number, summary)
     state.spare_pool.schedule_refill(outage.retry_at_s)
     for number in state.gone():
         if state.recovery.in_place.get(number) == worker.number:
@@ -63,7 +85,7 @@ def _retry_resume(state: JobState, worker: Worker, summary: str, now_s: float) -
 def _record_failure(
     state: JobState, worker: Worker, summary: str, now_s: float, *, blocks_training: bool
 ) -> StorageOutage:
-    """Kill the worker, and set the time of the next attempt."""
+    """Log the failure, and set the time of the next attempt."""
     outage = state.outage
     # The ranks get the whole timeout, however long spares have been failing.
     if outage is None or (blocks_training and not outage.blocks_training):
@@ -81,7 +103,6 @@ def _record_failure(
         if not (outage.has_timed_out and outage.blocks_training):
             text += f": trying again in {outage.retry_at_s - now_s:.0f} s"
         state.log(text, "warning")
-    state.kill(worker.number, "it has failed on storage")
     return outage
 
 

@@ -8,6 +8,7 @@ from keepstep.core.actions import EndJob, Persist, RecordProgress, StartWorker
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import (
     AgentJoined,
+    CheckpointOffered,
     CheckpointRejected,
     MirrorChanged,
     ModeChosen,
@@ -147,7 +148,8 @@ def test_transparent_job_rolls_back_by_default_but_not_in_a_loop():
 def test_script_error_in_transparent_mode_is_not_retried_by_default():
     job = CheckpointingJob(**TRANSPARENT).find(stored(100, mode="transparent")).start_ranks().train(130)
     job.send(ScriptFailed(worker=0, summary="ValueError", traceback=""))
-    assert of(EndJob, job.die(0, 1))
+    job.die(0, 1)
+    assert of(EndJob, job.send(CheckpointOffered(worker=1, step=None)))
 
 
 def test_hard_stop_records_the_step_for_the_next_run():

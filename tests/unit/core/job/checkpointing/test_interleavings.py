@@ -1,4 +1,4 @@
-"""The controller's checkpoint rules under seeded message delays, write errors, deaths and a stop signal."""
+"""The controller's checkpoint rules under seeded message delays, write errors, deaths, exceptions and a stop signal."""
 
 import random
 from collections import defaultdict, deque
@@ -118,8 +118,32 @@ class Cluster:
                 self.outboxes[node].append(evt.CheckpointOffered(worker=node, step=step, lineage=str(step)))
             case act.RescueCheckpoint(name=name, ranks=ranks) if node in self.steps:
                 self.writes[node].extend((name, rank, self.steps[node]) for rank in ranks)
-            case act.KillWorker():
+            case act.KillWorker() | act.RefuseRetry():
                 self.exit(node)
+
+
+class FailingCluster(Cluster):
+    """A rank raises an exception, for whose retry there is no spare, in place of the stop signal."""
+
+    def stop(self, rank):
+        if self.training:
+            self.training = False
+            self.outboxes[rank].append(
+                evt.ExceptionRaised(worker=rank, summary="OOM", traceback="", step=self.steps[rank])
+            )
+
+
+def test_job_that_is_given_up_saves_its_steps_or_counts_them():
+    for seed in range(150):
+        cluster = FailingCluster(seed)
+        cluster.run()
+        context = f"seed {seed}:\n{cluster.job.log_text()}"
+        lost = cluster.most_steps - max(cluster.committed, default=0)
+        assert not lost or cluster.faults, context
+        assert cluster.job.persisted("end")[0].get("unsaved_steps", 0) >= lost, context
+        assert all(incident["steps_lost"] >= lost for incident in cluster.job.persisted("incident_closed")), (
+            context
+        )
 
 
 @pytest.mark.parametrize("first_seed", [0, 100])
