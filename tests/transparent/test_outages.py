@@ -38,7 +38,9 @@ def job_with_data(folder: Path, arguments: str, rows: int = LARGE_ROWS, **option
         np.save(
             folder / f"data/shard-{number}.npy", np.random.default_rng(number).random((rows, 8), "float32")
         )
-    return JobDescription("reads_shards.py", [str(folder / "data"), *arguments.split()], **options)
+    return JobDescription(
+        "reads_shards.py", [str(folder / "data"), *arguments.split()], unverified=".npy is missing", **options
+    )
 
 
 def remove_data(folder: Path) -> Call:
@@ -77,6 +79,7 @@ def data_returning(folder: Path, job: JobDescription) -> Iterator[None]:
         pytest.param("--read loader", LARGE_ROWS, [], id="wrapped error"),
         pytest.param("--read steps --fsdp", SMALL_ROWS, [], id="sharded"),
         pytest.param("--read mapped --fsdp", LARGE_ROWS, [Kill(6)], id="kill"),
+        pytest.param("--read listed", LARGE_ROWS, [Kill(6)], id="empty listing"),
         pytest.param("--read before-init", LARGE_ROWS, [Kill(6), Kill(12)], id="before init"),
         pytest.param("--read mapped", LARGE_ROWS, [MIGRATE], id="migration"),
     ],

@@ -585,8 +585,8 @@ class JobState:
             exit_code, by = EXIT_UNPROTECTED, "usage"
             reason = f"--require-protection is set, and the job was never protected: {reason}"
         body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
-        # Without --checkpoint-dir, a script that is stopped or leaves by itself has usually saved its own state.
-        is_planned = self.config.checkpoints is None and by in ("stop", "exit")
+        # Without --checkpoint-dir, a script that is stopped has usually saved its own state.
+        is_planned = self.config.checkpoints is None and by == "stop"
         unsaved_steps = (
             0 if not exit_code or is_planned or self.lifecycle.finishing else self._unsaved_steps()
         )

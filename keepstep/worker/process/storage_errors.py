@@ -8,8 +8,10 @@ from __future__ import annotations
 import errno
 import os
 import re
+from collections.abc import Callable
 from types import SimpleNamespace
 
+from keepstep.errors import KeepstepError
 from keepstep.worker.process.error_classifier import HARDWARE_ERRNO, chain_of, unintended_cause
 
 MAX_SUMMARY_CHARS = 500
@@ -28,6 +30,9 @@ _QUOTED_PATH = re.compile(r"""['"<]([^'"<>\0]+)['">]""")
 # The sandbox replaces these functions in the globals of every module.
 _unpatched = SimpleNamespace(access=os.access, scandir=os.scandir)
 
+#: Returns a directory that the rank has read data from, and that is now missing or empty. Transparent mode sets it.
+find_lost_directory: Callable[[], str | None] = lambda: None  # noqa: E731
+
 
 def storage_error(error: BaseException | None, *, in_step: bool = False) -> str | None:
     """Return a line that describes the failure of storage behind `error`, or None if there is none.
@@ -36,27 +41,43 @@ def storage_error(error: BaseException | None, *, in_step: bool = False) -> str 
         in_step: Whether the code may never have succeeded, unlike that of a warm-up. A missing file is then more
             likely the script's mistake.
     """
-    if error is None or unintended_cause(error) is None:
+    raised = None if error is None else unintended_cause(error)
+    if error is None or raised is None:
         return None
-    for cause in chain_of(error):
-        lines = f"{type(cause).__name__}: {cause}".strip().splitlines()
-        # A loader worker's traceback ends with its error, and may quote any source line before that.
-        for line in lines[-1:] if any("Traceback" in line for line in lines) else lines:
-            has_failed = isinstance(cause, OSError) and cause.errno in HARDWARE_ERRNO
-            if has_failed or _FAILED_TEXT.search(line) or _is_lost_file(line, in_step=in_step):
-                return line.encode(errors="backslashreplace").decode()[:MAX_SUMMARY_CHARS]
+    try:
+        summary = next(filter(None, (_describe(cause, in_step=in_step) for cause in chain_of(error))), None)
+        # A script that lists an empty mount point fails in its own words.
+        if not (summary or in_step or isinstance(raised, KeepstepError)) and (lost := find_lost_directory()):
+            summary = f"{lost} is missing or empty, and the script raised {type(raised).__name__}"
+    except Exception:  # in the script's own `__str__`, for example; its error must still be reported
+        return None
+    return summary and summary.encode(errors="backslashreplace").decode()[:MAX_SUMMARY_CHARS]
+
+
+def _describe(error: BaseException, *, in_step: bool) -> str | None:
+    lines = f"{type(error).__name__}: {error}".strip().splitlines()
+    if isinstance(error, OSError) and error.errno in HARDWARE_ERRNO:
+        return lines[0]
+    # A loader worker's traceback ends with its error, and may quote any source line before that.
+    is_from_loader = any("Traceback" in line for line in lines)
+    for line in lines[-1:] if is_from_loader else lines:
+        if _FAILED_TEXT.search(line):
+            return line
+        if not _MISSING_TEXT.search(line):
+            continue
+        quoted = _QUOTED_PATH.search(line)
+        if not in_step:
+            # The sandbox hides some files that exist, and would do so in every attempt.
+            is_lost = quoted is None or not _unpatched.access(quoted[1], os.F_OK)
+        elif quoted is None:
+            is_lost = bool(find_lost_directory())
+        else:
+            # The files that loader workers read are in no record of inputs.
+            directory = os.path.dirname(quoted[1]) or "."
+            is_lost = _is_unmounted(directory) and (is_from_loader or bool(find_lost_directory()))
+        if is_lost:
+            return line
     return None
-
-
-def _is_lost_file(line: str, *, in_step: bool) -> bool:
-    if not _MISSING_TEXT.search(line):
-        return False
-    if (quoted := _QUOTED_PATH.search(line)) is None:
-        return not in_step
-    if in_step:
-        return _is_unmounted(os.path.dirname(quoted[1]) or ".")
-    # The sandbox hides some files that exist, and would do so in every attempt.
-    return not _unpatched.access(quoted[1], os.F_OK)
 
 
 def _is_unmounted(directory: str) -> bool:

@@ -1,6 +1,7 @@
 """Reads its data from a directory outside the job's own, in one of several ways."""
 
 import argparse
+import glob
 import os
 import sys
 
@@ -14,7 +15,9 @@ STEPS = 30
 
 parser = argparse.ArgumentParser()
 parser.add_argument("data")
-parser.add_argument("--read", choices=["before-init", "mapped", "steps", "loader"], default="mapped")
+parser.add_argument(
+    "--read", choices=["before-init", "mapped", "listed", "steps", "loader"], default="mapped"
+)
 parser.add_argument("--readers", default="1", help="the ranks that read in every step")
 parser.add_argument("--fsdp", action="store_true")
 args = parser.parse_args()
@@ -39,6 +42,8 @@ def train():
     fixed = np.array(load(0)[:STEPS]) if args.read == "before-init" else None
     dist.init_process_group("gloo")
     rank = dist.get_rank()
+    if args.read == "listed":
+        fixed = np.load(min(glob.glob(f"{args.data}/*.npy")))[:STEPS].copy()
     if fixed is None and (args.read == "mapped" or str(rank) not in args.readers):
         fixed = load(0)
     torch.manual_seed(0)

@@ -38,7 +38,7 @@ from keepstep.transparent.sandbox.inputs.record import (
 from keepstep.transparent.sandbox.inputs.recording import MAX_FILES, InputRecording, is_input
 from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
 from keepstep.transparent.sandbox.inputs.supply import InputSupply
-from keepstep.worker.process import mode
+from keepstep.worker.process import mode, storage_errors
 from keepstep.worker.process.setup_inputs import holds_settings
 
 NOT_SHARED = "the libraries could not be compared, because no agent has the record of rank 0's inputs"
@@ -88,6 +88,23 @@ class ProcessInputs:
         self._busy_threads: set[int] = set()
         self._file_patches = Patches()
         self._import_patches: Patches | None = None
+        storage_errors.find_lost_directory = self._find_lost_directory
+
+    def _find_lost_directory(self) -> str | None:
+        """Return a data directory that has gone since the rank read from it, as in a storage outage."""
+        check = self.check
+        one_per_directory = {
+            # Data may have the format of a checkpoint.
+            os.path.dirname(name): (name, file._replace(kind=InputKind.DATA))
+            for name, file in self.own.files.copy().items()
+            if file.kind in (InputKind.DATA, InputKind.CHECKPOINT)
+            and not (file.is_generated or holds_settings(name))
+        }
+        for name, file in one_per_directory.values():
+            path = check.path_of(name)
+            if check.has_lost_directory(name, file) and check.successor_of(path) is None:
+                return os.path.dirname(path)
+        return None
 
     def note_error(self, error: Exception) -> None:
         """Report a failure of Keepstep's own, which must not reach the script."""

@@ -5,7 +5,13 @@ import os
 
 import pytest
 
+from keepstep.worker.process import storage_errors
 from keepstep.worker.process.storage_errors import storage_error
+
+
+@pytest.fixture(autouse=True)
+def no_lost_directory(monkeypatch):
+    monkeypatch.setattr(storage_errors, "find_lost_directory", lambda: None)
 
 
 def os_error(number, *path):
@@ -51,3 +57,18 @@ def test_error_is_from_storage(error):
 )
 def test_error_is_not_from_storage(error):
     assert storage_error(error) is None
+
+
+def test_missing_file_in_a_step_needs_further_evidence(monkeypatch):
+    error = os_error(errno.ENOENT, "/mistyped/results.json")
+    assert storage_error(error, in_step=True) is None
+    assert storage_error(from_loader("open(path)", error), in_step=True)
+    monkeypatch.setattr(storage_errors, "find_lost_directory", lambda: "/data")
+    assert storage_error(error, in_step=True)
+    assert storage_error(os_error(errno.ENOENT, f"{__file__}.missing"), in_step=True) is None
+
+
+def test_lost_directory_explains_any_error_of_a_warm_up(monkeypatch):
+    monkeypatch.setattr(storage_errors, "find_lost_directory", lambda: "/data")
+    assert "/data is missing" in storage_error(IndexError())
+    assert storage_error(IndexError(), in_step=True) is None
