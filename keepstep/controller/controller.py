@@ -64,6 +64,8 @@ class Machine(Protocol):
 
     def away(self) -> frozenset[str]: ...
 
+    def unsaved_steps(self) -> int: ...
+
     def is_cut_short(self) -> bool: ...
 
     def machines_to_return(self) -> list[act.ReturnMachine]: ...
@@ -217,7 +219,7 @@ class Controller:
     @property
     def unsaved_steps(self) -> int:
         """The committed steps that no checkpoint held when the job ended."""
-        return self._machine.state.lifecycle.unsaved_steps
+        return self._machine.unsaved_steps()
 
     @property
     def ended(self) -> bool:

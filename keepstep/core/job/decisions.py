@@ -19,7 +19,7 @@ from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors
 from keepstep.core.job.protection.placement import choose_replacements, colocated_members, store_node
 from keepstep.core.job.protection.protection_status import publish_protection
-from keepstep.core.job.protection.required_protection import enforce_protection
+from keepstep.core.job.protection.required_protection import check_required_protection
 from keepstep.core.job.protection.restart_budget import (
     count_worker_start,
     may_restart_all,
@@ -63,7 +63,7 @@ from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
-from keepstep.exit_codes import EXIT_TEMPFAIL
+from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED
 
 MAX_LISTED_NODES = 3
 
@@ -83,7 +83,8 @@ def advance(state: JobState, now_s: float) -> None:
         advance_retries(state, now_s)  # for workers that have waited for a save
         advance_resize(state, now_s)
     broadcast_changes(state, now_s)
-    enforce_protection(state, now_s)
+    if reason := check_required_protection(state, now_s):
+        give_up(state, EXIT_UNPROTECTED, reason, now_s, by="usage")
     publish_protection(state)
 
 

@@ -41,7 +41,7 @@ def train_unprotected(state: JobState, reason: str, now_s: float) -> None:
     launch.notice_at_s = None
     state.persist("note", {"about": "obstacle", "reason": reason})
     if state.config.require_protection:
-        return  # `enforce_protection` ends the job
+        return  # `decisions.advance` ends the job
     has_ranks = bool(launch.ranks or state.generations)
     restarts = bool(launch.mode) or not has_ranks
     how = "restarts and runs" if restarts else "runs"

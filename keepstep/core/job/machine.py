@@ -340,6 +340,10 @@ class JobMachine:
             and not self.state.lifecycle.finishing
         )
 
+    def unsaved_steps(self) -> int:
+        """Return the committed steps that no checkpoint held when the job ended."""
+        return self.state.lifecycle.unsaved_steps
+
     def machines_to_return(self) -> list[ReturnMachine]:
         """Return the actions that release preempted machines after the job has ended."""
         return machines_to_return(self.state)

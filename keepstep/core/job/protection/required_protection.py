@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.protection.protection_status import can_get_replacement, every_shard_has_copy
 from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.job_state import JobState
-from keepstep.exit_codes import EXIT_UNPROTECTED
 
 PROTECTION_REQUIRED = "--require-protection is set, and the job is not protected: "
 
 
-def enforce_protection(state: JobState, now_s: float) -> None:
-    """End the job if protection is required and a failure would not be repaired."""
+def check_required_protection(state: JobState, now_s: float) -> str | None:
+    """Return why the job must end, if protection is required and a failure would not be repaired."""
     if not state.config.require_protection or state.phase.is_exiting or state.checkpoints.last:
         state.protection.required_by_s = None
-        return
+        return None
     if state.progress.setup_over or not state.members.active_count():
         state.protection.required_by_s = None
     elif state.protection.required_by_s is None:
         state.protection.required_by_s = now_s + state.config.setup_timeout_s
     if why := _why_unprotected(state, now_s):
-        give_up(state, EXIT_UNPROTECTED, PROTECTION_REQUIRED + why, now_s, by="usage")
+        return PROTECTION_REQUIRED + why
+    return None
 
 
 def _why_unprotected(state: JobState, now_s: float) -> str | None:
