@@ -124,8 +124,7 @@ class Replacement:
         other_inputs = list_reasons(
             sandbox.input_differences(self._rank, record.route.held_files), MAX_LISTED
         )
-        if sandbox.is_damaged():  # the setup may have taken a missing file for an optional one
-            session.exit_if_storage_failed(FileNotFoundError("something has removed its temporary files"))
+        session.exit_if_sandbox_is_damaged()
         notices = sandbox.leave()
         process_inputs().continue_recording(History.decode(record.route.files).started_ns)
         interception.install()

@@ -11,6 +11,7 @@ from typing import Any
 
 from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerMachineEvent
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.transparent import sandbox
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.session.session import Session
 
@@ -77,3 +78,13 @@ class TransparentSession(Session):
         """Turn protection off. An unmodified script is never rejected."""
         if not self.checks.disabled:
             self.disable_protection(reason)
+
+    def exit_if_sandbox_is_damaged(self) -> None:
+        """Have a warm-up repeated after a cleanup. Even without an error, it may have missed an optional file."""
+        if sandbox.is_damaged():
+            super().exit_if_storage_failed(FileNotFoundError("something has removed its temporary files"))
+
+    def exit_if_storage_failed(self, error: BaseException) -> None:
+        """Also blame a damaged sandbox, which can cause any error."""
+        self.exit_if_sandbox_is_damaged()
+        super().exit_if_storage_failed(error)

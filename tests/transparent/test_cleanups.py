@@ -167,6 +167,7 @@ def test_cleanups_during_a_drill_and_a_warm_up_on_a_spare_node_cost_no_step(job:
     job.until(lambda: ".ring" in Path(f"/proc/{spare}/maps").read_text(), "the warm-up", poll_s=0.01)
     job.clean_up(EVERYTHING)
     job.until(lambda: " resolved" in job.output, "the recovery")
+    assert "cannot restore" not in job.output
     job.assert_equals_torchrun(SCRIPT, "fsdp", incidents=1)
 
 

@@ -176,8 +176,7 @@ class Resumption:
         resumed = process_inputs().end_resume(self._record.route.held_files)
         self._removed_settings = resumed.removed_settings
         self._inexact_reasons += resumed.data_changes[:_MAX_LISTED]
-        if sandbox.is_damaged():  # the setup may have taken a missing file for an optional one
-            session.exit_if_storage_failed(FileNotFoundError("something has removed its temporary files"))
+        session.exit_if_sandbox_is_damaged()
         notices = sandbox.leave()
         interception.install()
         launch.end_warm_up()
