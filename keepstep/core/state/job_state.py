@@ -531,10 +531,13 @@ class JobState:
             and victim.rank in newest.donors.values()
         )
 
-    def close_incident(self, now_s: float, resolution: str | None = None) -> Incident | None:
+    def close_incident(
+        self, now_s: float, resolution: str | None = None, *, job_succeeded: bool = False
+    ) -> Incident | None:
+        """Close the open incident. One that ends the job is charged with the steps that no checkpoint holds."""
         incident, self.incident = self.incident, None
         if incident is not None:
-            if resolution in ("unresolved", "unprotected"):
+            if resolution in ("unresolved", "unprotected") and not job_succeeded:
                 incident.steps_lost = self._unsaved_steps(max(incident.steps_lost, incident.reached_step))
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())
@@ -577,7 +580,9 @@ class JobState:
         """
         if self.lifecycle.over is not None:
             return
-        self.close_incident(now_s, None if self.lifecycle.finishing else "unresolved")
+        self.close_incident(
+            now_s, None if self.lifecycle.finishing else "unresolved", job_succeeded=exit_code == 0
+        )
         steps = max(self.progress.published, self.finish.final_step)
         self.record_end(exit_code, by, now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step
