@@ -65,7 +65,6 @@ class WorldCampaign:
         give_to_user(self._folder)
         try:
             self._launch()
-            # Without a drill, no incident would be `bit_exact`, whatever had changed.
             self._until(lambda: self._job.status()["verification"]["verified"], "a drill to pass")
             for planned in self._plan.rounds:
                 self._play(planned)
@@ -140,7 +139,9 @@ class WorldCampaign:
             assert not incident["steps_lost"] and incident["resolution"] != "rollback", incident
             assert self._exact_until is not None or not incident.get("inexact_reason"), incident
         if self._exact_until is not None:
-            assert not any(incident["bit_exact"] for incident in incidents[known:]), incidents[known:]
+            # Soon after a resume, an incident would not be `bit_exact` anyway, for lack of a drill.
+            for incident in incidents[known:]:
+                assert incident.get("inexact_reason") and not incident["bit_exact"], incident
         self._totals.update([f"after {change}"])
 
     def _kill(self, rank: int) -> None:
