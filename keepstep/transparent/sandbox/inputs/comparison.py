@@ -231,14 +231,21 @@ class InputCheck:
         return None if self.record.python in ("", own) else f"Python was {self.record.python} and is {own}"
 
     def differences(self) -> list[str]:
-        """Name all that differs, at the end of a warm-up. A library's file that it has loaded is not looked at again."""
+        """Name all that differs, at the end of a warm-up."""
         found = [self.why_other_python()]
         for name, file in self.record.files.items():
-            if file.kind is not InputKind.LIBRARY or name not in self.loaded:
+            if not self._is_settled(name, file):
                 found.append(self.why_different(name, file))
             elif self.loaded[name] != file.stamp and self.has_read_other(name, file):
                 found.append(describe(name, InputState.CHANGED))
         return list(dict.fromkeys(filter(None, found)))
+
+    def _is_settled(self, name: str, file: InputFile) -> bool:
+        """Return whether only the version that this process has read matters, and not the file as it is now."""
+        if name not in self.loaded or file.kind is InputKind.MODULE:
+            return False
+        # A library is loaded once. Data that is away, as in an outage, cannot be read again without an error.
+        return file.kind is InputKind.LIBRARY or self.state_of(name, file) is InputState.MISSING
 
 
 def describe(name: str, state: InputState) -> str:

@@ -18,6 +18,7 @@ from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs import credentials, recording, watch
 from keepstep.transparent.sandbox.inputs.record import InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
+from keepstep.worker.process import mode, storage_errors
 from tests.unit.transparent.sandbox.conftest import Site
 
 RANK = """
@@ -115,6 +116,15 @@ def test_module_behind_a_link_to_a_new_release_keeps_its_text(any_site):
     run(any_site, RANK, setup)
     change(any_site, "ln -sfn two current")
     assert run(any_site, WARM_UP, setup) == (1, [])
+
+
+@slow
+def test_lost_directory_is_a_difference_only_if_the_warm_up_goes_without_its_files(any_site):
+    any_site.write({"data/a.txt": "a", "data/b.txt": "b"})
+    setup = "result = [open('data/a.txt').read(), os.path.exists('data/b.txt') and open('data/b.txt').read()]"
+    run(any_site, RANK, setup)
+    change(any_site, "rm -r data")
+    assert run(any_site, WARM_UP, setup) == (["a", False], ["the file data/b.txt is missing"])
 
 
 @slow
@@ -232,6 +242,8 @@ def test_file_that_a_child_process_holds_differs_once_it_is_replaced(any_site):
 @pytest.fixture
 def inputs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mode, "_chosen", "")  # another test of this process may have called keepstep.init()
+    monkeypatch.setattr(storage_errors, "find_lost_directory", storage_errors.find_lost_directory)
     inputs = ProcessInputs()
     inputs.recording = recording.InputRecording(inputs.own, str(tmp_path), started_ns=2**63)
     return inputs
