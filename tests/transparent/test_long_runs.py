@@ -120,7 +120,7 @@ def test_edits_reach_no_replacement_drill_or_migration(tmp_path, nodes):
     assert outcome.incidents[1]["bit_exact"]
 
 
-@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp", "teacher"])
 def test_rotation_of_the_start_checkpoint_costs_no_step(tmp_path, layout):
     job = continuing(tmp_path, replace(JOB, arguments=["60", layout]), ["5", layout])
     outcome = check(tmp_path, job, [Kill(8), Drills(), Kill(18, ranks=(0,))])
@@ -128,7 +128,9 @@ def test_rotation_of_the_start_checkpoint_costs_no_step(tmp_path, layout):
 
 
 def test_resume_survives_the_loss_of_its_start_checkpoint_and_configuration(tmp_path):
-    job = continuing(tmp_path, replace(JOB, checkpoints=tmp_path / "snapshots"), ["5"])
+    job = continuing(
+        tmp_path, replace(JOB, arguments=["45", "teacher"], checkpoints=tmp_path / "snapshots"), ["5"]
+    )
     baseline = run_baseline(tmp_path / "baseline", job)
     runs = [run_protected(tmp_path / "first", job, [Stop(6, number=signal.SIGTERM, launcher_only=True)])]
     (runs[0].outputs / "config.json").unlink()

@@ -1,6 +1,9 @@
-"""A loop whose configuration, modules, data and start checkpoint are in its directory. Usage: long_run.py STEPS [fsdp]
+"""A loop whose configuration, modules, data and start checkpoint are in its directory.
 
-It keeps only its newest checkpoint. With `fsdp`, that is one of torch.distributed.checkpoint.
+It keeps only its newest checkpoint. With `fsdp`, that is one of torch.distributed.checkpoint. With `teacher`,
+only rank 0 reads it, and all ranks keep a large constant from its weights.
+
+Usage: long_run.py STEPS [fsdp|teacher]
 """
 
 import json
@@ -42,16 +45,20 @@ def main(steps, is_sharded):
             dcp.load({"model": weights, "optimizer": state}, checkpoint_id=path)
             set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=state)
         else:
-            weights, state = torch.load(path)
+            loaded = [torch.load(path) if rank == 0 or "teacher" not in sys.argv else None]
+            dist.broadcast_object_list(loaded)
+            weights, state = loaded.pop()
             model.load_state_dict(weights)
             optimizer.load_state_dict(state)
+    assert first or steps == 5 or "teacher" not in sys.argv, "there is no checkpoint"
+    teacher = next(model.parameters()).detach().repeat(12, 1) if "teacher" in sys.argv else torch.zeros(8, 8)
     os.makedirs("out", exist_ok=True)
     for step in range(first, steps):
         if step == first + 2:
             import augment
         if step == first + 3:
             tokens = np.memmap("later.bin", dtype=np.uint8, mode="r")
-        batch = torch.tensor(np.array(tokens[offset + 64 * step :][:64])).reshape(8, 8) / 256
+        batch = torch.tensor(np.array(tokens[offset + 64 * step :][:64])).reshape(8, 8) / 256 + teacher[:8]
         losses.huber(model(augment.scale(batch) if step > first + 2 else batch), batch).backward()
         optimizer.step()
         optimizer.zero_grad()

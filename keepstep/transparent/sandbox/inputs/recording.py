@@ -163,6 +163,21 @@ class InputRecording:
         self.record.files[name] = file
         self.version += 1
 
+    def rely_on(self, shared: InputRecord) -> None:
+        """Drop the contents that the record of rank 0 holds, and learn about its start checkpoint."""
+        record = self.record
+        for digest in record.contents.copy().keys() & shared.contents.keys():
+            del record.contents[digest]
+            self.version += 1
+        # Often rank 0 alone reads it, and the others only list its directory. One file stands for that.
+        own = record.files.copy()
+        folders = {os.path.dirname(name) for name, file in own.items() if file.kind is InputKind.CHECKPOINT}
+        for name, file in shared.files.items():
+            if file.kind is InputKind.CHECKPOINT and os.path.dirname(name) not in folders:
+                folders.add(os.path.dirname(name))
+                if stamp_of(os.path.join(self._directory, name)) == file.stamp:
+                    self.add(name, file)
+
     def note_library(self, path: str, loaded: FileStamp) -> None:
         """Record a file of code that the process has loaded when it had the stamp `loaded`."""
         name = recorded_name(path, self._directory)

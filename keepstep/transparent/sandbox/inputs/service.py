@@ -260,9 +260,7 @@ class ProcessInputs:
                 if (stamp := self.check.loaded.get(name)) is not None:
                     recording.note_library(self.check.path_of(name), stamp)
             if self.shared is not record:
-                for digest in record.contents.copy().keys() & self.shared.contents.keys():
-                    del record.contents[digest]
-                    recording.version += 1
+                recording.rely_on(self.shared)
             if not record.spawns and any(name in sys.modules for name in _SPAWNERS):
                 record.spawns = True
                 recording.version += 1
@@ -287,6 +285,8 @@ class ProcessInputs:
         removed = []
         changed = []
         for name, file in (decode_files(json.loads(held_page)) | self.own.files).items():
+            if file.kind is InputKind.CHECKPOINT and check.successor_of(check.path_of(name)) is not None:
+                self.note_stand_in(check.path_of(name))  # the warm-up may only have listed it
             if file.kind is not InputKind.DATA:
                 continue  # a resume has its own rules for code
             state = check.state_of(name, file)
