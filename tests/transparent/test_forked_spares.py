@@ -98,3 +98,12 @@ def test_wrapped_command_of_an_ordinary_user_is_forked_with_its_variables(tmp_pa
         assert_equivalent(baseline, outcome)
         assert forked_replacements(outcome) == [True, True] and was_forked(outcome, "drill.log")
         assert "SIGKILL" in outcome.incidents[1]["victims"][0]["reason"]
+
+
+def test_edit_does_not_make_a_script_forkable(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    edited = (SCRIPTS / "imports_first.py").read_text()
+    script.write_text(f"import os\nos.environ['TORCHDYNAMO_VERBOSE'] = '1'\n{edited}")
+    plan = [Call(3, lambda _: script.write_text(edited)), Kill(6)]
+    outcome = check(tmp_path, dataclasses.replace(JOB, script=script, spares=0), plan)
+    assert "was edited between the starts" in (outcome.run_dir / "logs/worker-2.stderr").read_text()

@@ -21,11 +21,13 @@ from keepstep.agent.workers import cleanup, state_file
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
 from keepstep.wire import auth
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
 from keepstep.wire.handshake import CallerHandshake, ListenerHandshake
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, JobSpec, PeerHello
+from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Fetched, Hello, JobSpec, PeerHello
 from keepstep.worker.transfer import StateServer, TransferError, fetch_manifest
 from tests.unit.worker.transfer.helpers import KEY, offer
 
@@ -86,6 +88,33 @@ def worker_socket(token: str, directory: Path) -> bool:
     return asyncio.run(connect())
 
 
+def _fetch_history(directory: Path, *, reader_token: str, signer_token: str) -> bool:
+    def histories(token: str) -> SharedHistories:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("KEEPSTEP_SOCKET", str(directory / "sock"))
+            patch.setenv("KEEPSTEP_TOKEN", token)
+            return SharedHistories()
+
+    async def fetch() -> bool:
+        reply = Fetched(request=0, data=histories(signer_token).signed(0, History(1).encode()))
+        service = Mock(fetch=lambda request, answer: answer(reply))
+        server = WorkerSocket(directory / "sock", TOKEN, service, GenerationStore())
+        await server.open()
+        history = await asyncio.to_thread(histories(reader_token).fetch, 0)
+        await server.close()
+        return history == History(1)
+
+    return asyncio.run(fetch())
+
+
+def history_request(token: str, directory: Path) -> bool:
+    return _fetch_history(directory, reader_token=token, signer_token=token)
+
+
+def history_signature(token: str, directory: Path) -> bool:
+    return _fetch_history(directory, reader_token=TOKEN, signer_token=token)
+
+
 def bandwidth_listener(token: str, _: Path) -> bool:
     async def measure() -> bool:
         service = bandwidth.BandwidthService("127.0.0.1")
@@ -136,6 +165,8 @@ def transfer_greeting(token: str, _: Path) -> bool:
         peer_greeting,
         peer_reply,
         worker_socket,
+        history_request,
+        history_signature,
         bandwidth_listener,
         agent_state_file,
         transfer_greeting,
