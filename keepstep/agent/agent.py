@@ -27,6 +27,7 @@ from keepstep.agent.draining import NodeDrainer
 from keepstep.agent.file_keeper import CHECK_INTERVAL_S, FileKeeper
 from keepstep.agent.health import HealthFilter, watch_health
 from keepstep.agent.logs.console import ConsoleRouter
+from keepstep.agent.memory_writer import MemoryWriter
 from keepstep.agent.metrics import create_metrics_listener
 from keepstep.agent.network import serve_prober
 from keepstep.agent.peers.bandwidth import BandwidthService
@@ -135,6 +136,7 @@ class Agent:
         self._files = FileKeeper(config.node, self._dirs, self._workers, self._adoption, self._report)
         self._backfill = BackfillRunner(run_dir, self._controller.send)
         self._checkpoints = CheckpointService(config.node, self._controller.send, self._notify)
+        self._memory_writer = MemoryWriter(config, self._worker_service.fetch, self._controller.send)
         self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
         self._suspects = SuspectReporter(
             self._diagnostics.worker_dumps, self._workers.published, self._controller.send
@@ -353,6 +355,9 @@ class Agent:
                 self._backfill.execute(action)
             case _ if isinstance(action, act.FOR_CHECKPOINT_SERVICE):
                 self._checkpoints.execute(action)
+            case act.SaveFromMemory():
+                if self._spec is not None and (newest := self._announcements.newest) is not None:
+                    self._tasks.spawn(self._memory_writer.serve(action, self._spec, newest))
             case Probe():
                 self._peers.probe(action, self._controller.send)
             case Ask():
@@ -476,11 +481,20 @@ class Agent:
 
         If the job saves checkpoints and is stopping as a whole, the node stays until it has saved.
         """
-        needed = self._checkpoints.staying or not self.draining.empty
+        needed = self._checkpoints.staying or self._may_hold_state()
         if self._checkpoints.enabled and needed and not hard and self._stopping is None:
             self._tasks.spawn(self._leave_after_checkpoint(reason, forward))
         else:
             self._leave_now(reason, hard, forward)
+
+    def _may_hold_state(self) -> bool:
+        """Return whether a last save may need this node: for a rank, a dead rank's snapshot, or a mirror."""
+        newest = self._announcements.newest
+        members = () if newest is None else newest.generation.members
+        return bool(self._peers.mirrors.store.usage()) or any(
+            worker.number in members or self._announcements.why_fenced(worker.number) is not None
+            for worker in self._workers
+        )
 
     async def _leave_after_checkpoint(self, reason: str, forward: signal.Signals | None) -> None:
         await self._checkpoints.before_leaving(reason)

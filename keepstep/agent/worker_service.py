@@ -128,7 +128,7 @@ class WorkerService:
                 raise WireError(f"{type(message).__name__} is not a valid message from a worker")
 
     def fetch(self, request: Fetch, answer: Callable[[Fetched], None]) -> None:
-        """Look up a replay log, which does not depend on who asks."""
+        """Make a lookup for a process that is not a connected worker."""
         self._peers.fetch(-1, request, answer)
 
     def _validate(self, worker: int, message: Any) -> None:

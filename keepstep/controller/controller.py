@@ -412,7 +412,7 @@ class Controller:
                 self._send(action.by, action)
             case act.StartBackfill() | act.StopBackfill():
                 self._send(action.node, action)
-            case _ if isinstance(action, act.FOR_CHECKPOINT_SERVICE):
+            case _ if isinstance(action, (*act.FOR_CHECKPOINT_SERVICE, act.SaveFromMemory)):
                 self._send(action.node, action)
             case act.DropAgent():
                 if (link := self._links.get(action.node)) is not None:

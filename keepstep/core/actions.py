@@ -14,7 +14,7 @@ from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import KeepPerRank
 from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
-from keepstep.core.types import Generation
+from keepstep.core.types import Generation, Lineage
 
 
 @message("Persist")
@@ -347,6 +347,23 @@ class RecordProgress:
     progress: TrainingProgress
 
 
+@message("SaveFromMemory")
+class SaveFromMemory:
+    """Tell an agent to write the parts of dead ranks at `lineage` into checkpoint `name`. It replies with `MemorySaved`.
+
+    The first request has neither, and is answered by `MemoryOffered`.
+
+    Attributes:
+        sources: For each rank to save, the rank under which its mirror or stash is stored.
+    """
+
+    node: str
+    serial: int
+    sources: Mapping[int, int]
+    name: str = ""
+    lineage: Lineage | None = None
+
+
 @message("StayForCheckpoint")
 class StayForCheckpoint:
     """Tell an agent that the job is saving before it stops, so that it waits instead of leaving."""
@@ -401,6 +418,7 @@ Action = (
     | CommitCheckpoint
     | DiscardCheckpoint
     | RecordProgress
+    | SaveFromMemory
     | StayForCheckpoint
     | Log
     | EndJob

@@ -184,6 +184,7 @@ class CommitCoordinator:
         if reason := self._script.heap.assumptions.unverified:
             self._census.withhold(reason)
         self._report_assumptions()
+        record = record if record.identity else self._saver.with_identity(record)
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
         self._saver.committed(record)
@@ -417,7 +418,7 @@ class CommitCoordinator:
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
             session.checks.failed(RECORD_CHECK, list_reasons(others, MAX_LISTED), step)
             return None
-        return record
+        return self._saver.with_identity(record)
 
     def _follow_setup(self, point: CommitPoint, step: int) -> None:
         """The setup goes on after an empty update. Rank 0's warm-up writes its files again, but the others need them."""

@@ -88,11 +88,13 @@ class CommitRecord:
 
     Attributes:
         journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
+        identity: The script's encoded identity, if the record may be saved after the rank has died.
     """
 
     state: CommitState
     route: WarmupRoute
     journal: tuple[bytes, ...] = ()
+    identity: bytes = b""
 
 
 class RecordCodec:
@@ -121,6 +123,7 @@ class RecordCodec:
             "sites": route.sites,
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
+            **({"identity": pages.add(record.identity)} if record.identity else {}),
             "sizes": [len(page) for page in pages.pages],
         }
         contents["groups"] = groups = self._group(pages.pages)
@@ -199,7 +202,8 @@ class RecordCodec:
                 for site, heap in contents.get("first_heaps", {}).items()
             },
         )
-        return CommitRecord(_unpack_state(contents["state"], pages), route, self._journal(data, at))
+        identity = pages[contents["identity"]] if "identity" in contents else b""
+        return CommitRecord(_unpack_state(contents["state"], pages), route, self._journal(data, at), identity)
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:
         pages = []

@@ -34,6 +34,7 @@ from tests.transparent.test_forked_spares import (
     forked_replacements,
     hold_for_successors,
 )
+from tests.transparent.test_memory_save import check_saved_after_failed_warm_ups
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -153,6 +154,11 @@ def test_equal_tensors_come_from_a_peer_that_restarts(tmp_path: Path) -> None:
     job = JobDescription(STACK_SCRIPTS / "gathered_weights.py", ["7", "-1", "cuda"])
     [incident] = check(tmp_path, job, [Kill(5, at="reduced")]).incidents
     assert incident["restarted_in_place"] == [0] and "inexact_reason" not in incident
+
+
+def test_equal_tensors_are_saved_from_the_agents_memory(tmp_path: Path) -> None:
+    job = JobDescription(STACK_SCRIPTS / "gathered_weights.py", ["10", "-1", "cuda"])
+    check_saved_after_failed_warm_ups(tmp_path, job, Kill(8, at="before the last bucket"))
 
 
 def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:

@@ -146,3 +146,14 @@ def test_job_is_saved_before_a_long_outage_ends_it(tmp_path: Path) -> None:
     assert failed.exit_code == EXIT_TEMPFAIL, failed.describe()
     (tmp_path / "away").rename(tmp_path / "data")
     assert_resumes_without_loss(tmp_path, baseline, failed)
+
+
+def test_job_without_a_live_rank_is_saved_from_memory(tmp_path: Path) -> None:
+    job = job_with_data(
+        tmp_path, "--fsdp", options=("--timeouts", "setup=3"), checkpoints=tmp_path / "checkpoints"
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    failed = run_protected(tmp_path / "failed", job, [remove_data(tmp_path), Kill(6, ranks=(0, 1))])
+    assert failed.exit_code == EXIT_TEMPFAIL, failed.describe()
+    (tmp_path / "away").rename(tmp_path / "data")
+    assert_resumes_without_loss(tmp_path, baseline, failed)

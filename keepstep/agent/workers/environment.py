@@ -192,6 +192,17 @@ def spare_server_environment(spec: JobSpec, slot: int, segment_dir: Path) -> dic
     return env | {"KEEPSTEP_PAGE": str(segment_dir / "forkserver")}
 
 
+def memory_writer_program() -> list[str]:
+    """Return the start of the command line of the process that saves ranks from the agents' memory."""
+    return [sys.executable, "-u", "-c", _STARTER.format("keepstep.transparent.checkpointing.memory_main")]
+
+
+def memory_writer_environment(spec: JobSpec, token: str, tls: TlsFiles | None) -> dict[str, str]:
+    """Return the variables of that process. It signs checkpoints with the same secret as the ranks."""
+    env = _common_environment(spec, os.environ) | {"KEEPSTEP_TOKEN": token, "CUDA_VISIBLE_DEVICES": ""}
+    return env if tls is None else env | tls.environment()
+
+
 def _common_environment(
     spec: JobSpec, inherited: Mapping[str, str], rank: int | None = None
 ) -> dict[str, str]:

@@ -6,6 +6,7 @@ from typing import Literal
 
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.message import AgentEvent, ExitReason, ResentEvent, message
+from keepstep.core.types import Lineage
 
 
 @message("CheckpointStarted")
@@ -49,6 +50,25 @@ class CheckpointOffered(ResentEvent):
     worker: int
     step: int | None
     lineage: str = ""
+
+
+@message("MemoryOffered")
+class MemoryOffered(AgentEvent):
+    """The agents hold a snapshot and the tensors of each requested rank at `lineages` (reply to `SaveFromMemory`)."""
+
+    node: str
+    serial: int
+    lineages: tuple[Lineage, ...]
+
+
+@message("MemorySaved")
+class MemorySaved(AgentEvent):
+    """A node has written all requested parts, or either kind of `SaveFromMemory` has failed with `error`."""
+
+    node: str
+    serial: int
+    bytes: int = 0
+    error: str = ""
 
 
 @message("CheckpointRestored")
@@ -138,6 +158,8 @@ CheckpointEvent = (
     CheckpointStarted
     | CheckpointWritten
     | CheckpointOffered
+    | MemoryOffered
+    | MemorySaved
     | CheckpointRestored
     | CheckpointRejected
     | OwnCheckpointChecked

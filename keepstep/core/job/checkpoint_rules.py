@@ -8,7 +8,14 @@ from typing import Any
 
 from keepstep.core import events
 from keepstep.core.job import early_exit, resizing, resuming
-from keepstep.core.job.checkpointing import directory, last_save, own_checkpoints, saving, signals
+from keepstep.core.job.checkpointing import (
+    directory,
+    last_save,
+    memory_save,
+    own_checkpoints,
+    saving,
+    signals,
+)
 from keepstep.core.job.checkpointing.interval import interval_s
 from keepstep.core.job.startup import discard_ranks
 from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
@@ -30,6 +37,8 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
             saving.save_committed(state, event, now_s)
         case events.CheckpointOffered():
             last_save.step_offered(state, event)
+        case events.MemoryOffered() | events.MemorySaved():
+            memory_save.memory_reported(state, event, now_s)
         case events.CheckpointsFound():
             resuming.checkpoints_found(state, event, now_s)
         case events.CheckpointRestored():

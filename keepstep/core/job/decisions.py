@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
+from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.fallback import has_progress, train_unprotected
@@ -212,9 +213,13 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         state.incident.steps_lost = max(state.incident.steps_lost, state.progress.published)
         # A controller that finds no rank alive was started to resume the job, which is no crash loop.
         relaunched = state.progress.published_before is not None and state.config.checkpoints is not None
-        _restart(
-            state, "rollback", f"{state.incident.reason}: no live copy is left", now_s, counted=not relaunched
+        last = LastSave(
+            exit_code=state.recovery.last_exit_code or 1,
+            reason=f"{state.incident.reason}: no live copy is left",
+            rolls_back=bool(may_restart_all(state, now_s) or smaller_size(state)),
         )
+        if relaunched or not (can_save_from_memory(state) and save_first(state, last, now_s)):
+            _restart(state, "rollback", last.reason, now_s, counted=not relaunched)
         return
     failed = [number for number in gone if number not in state.recovery.in_place]
     colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []

@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from keepstep.core.actions import SaveFromMemory
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.events import OwnCheckpointChecked
 from keepstep.core.state.lifecycle import PendingExit
+from keepstep.core.types import Lineage
 
 NOTE = "checkpoint"  # `about` of the ledger's notes
 MAX_CLOSED_SAVES = 16
@@ -27,6 +29,7 @@ class Save:
         reported: The ranks whose write has ended, successfully or not.
         committer: The node that was told to write the manifest.
         error: Why it has failed. It stays open until the other ranks have stopped writing.
+        is_from_memory: Agents write the parts in place of the `writers`.
     """
 
     name: str
@@ -43,6 +46,7 @@ class Save:
     committer: str = ""
     repeat_s: float = 0.0
     error: str = ""
+    is_from_memory: bool = False
     members_version: int = -1  # when the writers were last checked
 
     @property
@@ -69,6 +73,25 @@ class EmergencySaveOffers:
     asked: set[int]
     until_s: float | None  # None once the writers are chosen
     offers: dict[int, tuple[int, str]] = field(default_factory=dict)
+    was_declined: bool = False  # a survivor cannot vouch for its state, which its mirror may hold too
+
+
+@dataclass(slots=True, kw_only=True)
+class MemorySave:
+    """One round of requests to save from the agents' memory.
+
+    Attributes:
+        pending: The nodes that have not answered. They are asked again at `repeat_s`.
+        common: The lineages that all answers so far have listed.
+        name: The checkpoint, in the round that writes it.
+    """
+
+    serial: int
+    requests: dict[str, SaveFromMemory]
+    pending: set[str]
+    repeat_s: float = 0.0
+    common: set[Lineage] | None = None
+    name: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -97,6 +120,7 @@ class LastSave:
     needs_replicas: bool = False
     may_not_resume: bool = False
     emergency_save: EmergencySaveOffers | None = None
+    memory_save: MemorySave | None = None
     outcome: str = ""
     shrinks: bool = False
     is_repeat: bool = False

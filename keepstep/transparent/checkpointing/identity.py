@@ -10,12 +10,13 @@ import base64
 import contextlib
 import functools
 import hashlib
+import json
 import os
 import platform
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
@@ -86,6 +87,8 @@ class IdentityObserver:
         self._libraries: dict[str, str] = {}
         self._texts: dict[str, list[str]] = {}
         self._seen: set[str] = set()
+        self._encoded = b""
+        self._encoded_for: tuple[int, int, bool] | None = None
 
     def note_modules(self, is_users: Callable[[object], bool]) -> None:
         """Add the modules that were imported since the last call."""
@@ -105,19 +108,33 @@ class IdentityObserver:
                 self._libraries[name] = version
 
     def identity(self, inputs: bytes = b"") -> ScriptIdentity:
-        """Return the identity so far. A file that has changed since the start is an output, and is left out."""
-        now = setup_inputs.named_configuration(self._arguments, self._directory)
+        """Return the identity so far."""
+        return _completed(self._observed(), self._arguments, self._directory, inputs)
+
+    def encoded(self) -> bytes:
+        """Return the argument of `decode_identity`. It stays the same object, which records share, until it changes."""
+        version = (len(self._texts), len(self._libraries), _uses_gpu())
+        if version != self._encoded_for:
+            fields = {
+                "identity": asdict(self._observed()),
+                "arguments": self._arguments,
+                "directory": self._directory,
+            }
+            self._encoded = json.dumps(fields).encode()
+            self._encoded_for = version
+        return self._encoded
+
+    def _observed(self) -> ScriptIdentity:
         return ScriptIdentity(
             entry=self._entry,
             arguments=setup_inputs.conceal_arguments(self._arguments),
             python=_python(),
             world_size=int(os.environ["WORLD_SIZE"]),
             sources=dict(self._sources),
-            configuration={name: one for name, one in self._configuration.items() if now.get(name) == one},
+            configuration=dict(self._configuration),
             libraries=dict(self._libraries),
             devices=_devices() if _uses_gpu() else "",
             hardware=_hardware(),
-            inputs=inputs.decode(),
             texts=dict(self._texts),
         )
 
@@ -196,6 +213,21 @@ class IdentityObserver:
             # The header's format decides which releases of Keepstep can read a snapshot.
             if name != "keepstep" and self._libraries.get(name, version) != version:
                 yield IdentityChange(f"{name} was {version} and is {self._libraries[name]}", VERSIONS, name)
+
+
+def decode_identity(encoded: bytes, inputs: bytes) -> ScriptIdentity:
+    """Return the identity that a dead rank would have saved, from its `IdentityObserver.encoded`."""
+    fields = json.loads(encoded)
+    return _completed(ScriptIdentity(**fields["identity"]), fields["arguments"], fields["directory"], inputs)
+
+
+def _completed(
+    observed: ScriptIdentity, arguments: list[str], directory: str, inputs: bytes
+) -> ScriptIdentity:
+    """Add the inputs. A named file that has changed since the start is an output, and is left out."""
+    now = setup_inputs.named_configuration(arguments, directory)
+    unchanged = {name: digest for name, digest in observed.configuration.items() if now.get(name) == digest}
+    return replace(observed, configuration=unchanged, inputs=inputs.decode())
 
 
 def explain(changes: list[IdentityChange]) -> str:

@@ -19,9 +19,11 @@ from keepstep.checkpoint.manifest import CheckpointError, DamagedError
 from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.types import Lineage
+from keepstep.transparent.checkpointing.header import HEADER, CheckpointHeader, authenticate
 from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.transparent.mirroring.stash import Stash, stashed_lineage
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import RebuildError, reachable, rebuild_copy
@@ -30,6 +32,7 @@ from keepstep.worker.session.session import Session
 from keepstep.worker.tensors.buffers import memory_of
 
 MIRROR = "mirror"  # the key of the copy's description in a header's contents, and the prefix of its tensors
+STASH_RANK = "stash_rank"  # the only key of a description that refers to the stash in a replica's part
 
 
 def copy_mirror(
@@ -52,7 +55,7 @@ def copy_mirror(
                 lineage = next((one for one in reachable(reader) if one.digest == digest), None)
                 if lineage is None:
                     continue
-                pieces, described = _entries(completed(reader, shared, served), lineage)
+                pieces, described = copy_entries(completed(reader, shared, served), lineage)
             except MirrorError as error:
                 failure = str(error)
                 continue
@@ -68,7 +71,8 @@ def copy_mirror(
     raise CheckpointError(f"rank {rank} has no replica, and {failure}")
 
 
-def _entries(reader: MirrorReader, lineage: Lineage) -> tuple[list[Piece], dict[str, Any]]:
+def copy_entries(reader: MirrorReader, lineage: Lineage) -> tuple[list[Piece], dict[str, Any]]:
+    """Return the entries of a mirror or stash as pieces, and their description. Raises MirrorError."""
     pieces, entries = [], []
     for entry in reader.entries.values():
         data, name = torch.empty(entry.size_bytes, dtype=torch.uint8, device="cpu"), f"{MIRROR}/{entry.key}"
@@ -100,11 +104,23 @@ def _weights(
     return pieces, notes
 
 
-def stored_mirror(part: PartReader, described: Mapping[str, Any]) -> MirrorSource:
-    """Return the commit point in a result of `copy_mirror`."""
+def stored_mirror(part: PartReader, header: CheckpointHeader, key: bytes) -> MirrorSource | Stash:
+    """Return the tensors of a part that was made with `copy_entries`. `key` signs the checkpoint's headers."""
+    described = header.contents[MIRROR]
+    if (rank := described.get(STASH_RANK)) is not None:
+        part = part.part_of(rank)
+        replica = authenticate(part.blob(HEADER), key)
+        if (replica.rank, replica.lineage) != (rank, header.lineage):
+            raise DamagedError(f"{part.path}: the header of rank {rank} belongs to another part")
+        described = replica.contents[MIRROR]
     digest, step, tail = described["lineage"]
     reader = cast(MirrorReader, _StoredReader(part, described["entries"]))
-    return MirrorSource(reader, Lineage(digest, step, tuple(tail)))
+    lineage = Lineage(digest, step, tuple(tail))
+    if stashed_lineage(reader) == lineage:
+        return Stash(reader)
+    if rank is not None:
+        raise DamagedError(f"{part.path}: the part of rank {rank} lacks the tensors of its replicas")
+    return MirrorSource(reader, lineage)
 
 
 class _StoredReader:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +43,9 @@ class StagedRank:
             key = signing_key(directory, create=True)
         except UntrustedError as error:
             raise CheckpointError(str(error)) from None
-        record = b"".join(chunk.data for chunk in record_codec(key, self.rank).encode(self.record))
+        # The header has the identity too, with the secrets among the arguments concealed.
+        chunks = record_codec(key, self.rank).encode(replace(self.record, identity=b""))
+        record = b"".join(chunk.data for chunk in chunks)
         blobs = {headers.RECORD: record, headers.VALUES: self.values}
         header = headers.CheckpointHeader(
             rank=self.rank,

@@ -186,9 +186,15 @@ class Resumption:
         self._inexact_reasons.append(restored.inexact_reason)
         self._check_identity()  # the restore has imported the libraries that the script needed later
         if MIRROR in header.contents:
-            self._mirror = stored_mirror(stored.reader, header.contents[MIRROR])
-            self._script.tensors.restore.rebuild(self._mirror)
-            return dataclasses.replace(restored, update_due=True)
+            tensors = self._script.tensors
+            source = stored_mirror(stored.reader, header, stored.key)
+            if isinstance(source, MirrorSource):
+                self._mirror = source
+                tensors.restore.rebuild(source)
+                return dataclasses.replace(restored, update_due=True)
+            self._inexact_reasons += tensors.restore.receive_stored(source)
+            self._inexact_reasons.append(source.why_inexact(tensors.mirroring.mirrored_optimizers()) or "")
+            return restored
         values = serialization.from_bytes(stored.values)
         served_tensors = StoredTensors(header.contents["cuts"], values, stored.reader.tensors)
         self._inexact_reasons += self._script.tensors.restore.receive_stored(served_tensors)

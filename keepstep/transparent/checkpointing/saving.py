@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import sys
 import traceback
@@ -78,6 +79,15 @@ class SnapshotCheckpointer:
                 self.observer.note_modules(is_user_module)
         except Exception:  # a checkpoint can be resumed without the tensors' names
             self._session.log(f"cannot inspect the script for checkpoints:\n{traceback.format_exc()}")
+
+    def with_identity(self, record: CommitRecord) -> CommitRecord:
+        """Return `record` with what the agents need to save it, unless a resumed script would stop again."""
+        if not self._control.enabled or stop_signal.recently_handled():
+            return record
+        try:
+            return dataclasses.replace(record, identity=self.observer.encoded())
+        except Exception:  # a recovery does not need it, and a save reports that it is missing
+            return record
 
     def committed(self, record: CommitRecord | None) -> None:
         """Call once the commit barrier is passed, or `record` is restored. It is None if the capture failed."""

@@ -36,7 +36,7 @@ def fetch_record(session: Session, rank: int, lineage: str) -> Fetched:
     Raises:
         OSError, KeepstepError: If an agent does not answer.
     """
-    return _with_chunks(session, rank, session.link.fetch("record", rank, lineage=lineage), {})
+    return with_chunks(session.directory, rank, session.link.fetch("record", rank, lineage=lineage), {})
 
 
 def fetch_newest_record(session: Session, rank: int) -> Fetched:
@@ -47,17 +47,20 @@ def fetch_newest_record(session: Session, rank: int) -> Fetched:
     received: dict[bytes, bytes] = {}
     for _ in range(_NEWEST_ATTEMPTS):
         index = session.link.fetch("record", rank, lineage=NEWEST)
-        answer = _with_chunks(session, rank, index, received)
+        answer = with_chunks(session.directory, rank, index, received)
         if answer.data is not None or index.data is None:
             break
     return answer
 
 
-def _with_chunks(session: Session, rank: int, answer: Fetched, received: dict[bytes, bytes]) -> Fetched:
+def with_chunks(
+    directory: PeerDirectory, rank: int, answer: Fetched, received: dict[bytes, bytes]
+) -> Fetched:
+    """Replace the index in ``answer`` with the record that it lists. ``received`` is as in `download`."""
     digests = digests_of(answer.data or b"")
     if not digests:
         return answer
-    data = download(session.directory, answer.holder, rank, digests, received)
+    data = download(directory, answer.holder, rank, digests, received)
     detail = answer.detail if data is not None else f"{answer.detail}, but a chunk is missing or corrupt"
     return replace(answer, data=data, detail=detail)
 

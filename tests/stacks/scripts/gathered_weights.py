@@ -22,7 +22,9 @@ optimizer = torch.optim.AdamW([master], lr=0.1, foreach=False)
 history = torch.zeros(ROWS, WIDTH, device=DEVICE)
 for step in range(STEPS):
     gradient = history[:STEPS].sum(0) + torch.randn(WIDTH).to(DEVICE)
-    for bucket in gradient.chunk(8):
+    for number, bucket in enumerate(gradient.chunk(8)):
+        if number == 7:
+            mark("before the last bucket")
         dist.all_reduce(bucket)
     master.grad = gradient.chunk(ranks)[rank].clone()
     mark("reduced")

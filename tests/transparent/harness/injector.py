@@ -84,6 +84,9 @@ class Injector:
     def _consider(self, entry: Kill | Call | Stop | Drills, seen: Announcement) -> None:
         if isinstance(entry, Kill) and entry.at in OF_REPLACEMENT:
             self._consider_replacement(entry, seen)
+        elif isinstance(entry, Stop) and entry.in_warm_up:
+            if seen.warming_up:
+                self._stop(entry, seen)
         elif seen.warming_up or seen.step < entry.step or not self._has_recovered():
             return
         elif isinstance(entry, Stop):

@@ -59,6 +59,7 @@ class Stop:
     Attributes:
         saved: Postpone it until there is a complete checkpoint of `step` or a later one.
         launcher_only: Signal only the launcher, as Kubernetes does.
+        in_warm_up: Send it when a replacement warms up, whatever the step.
     """
 
     step: int
@@ -66,6 +67,7 @@ class Stop:
     number: signal.Signals = signal.SIGKILL
     saved: bool = False
     launcher_only: bool = False
+    in_warm_up: bool = False
 
 
 def random_kills(count: int, *, steps: int, ranks: int, seed: int = 0) -> list[Kill]:

@@ -46,6 +46,7 @@ for _ in range(STEPS):
     if LAYOUT == "tp":
         for parameter in model.parameters():
             dist.all_reduce(parameter.grad.to_local(), group=mesh.get_group("replicate"))
+    mark("before clipping")
     norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=False).full_tensor().item()
     mark("reduced")
     optimizer.step()

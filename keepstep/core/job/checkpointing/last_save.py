@@ -2,6 +2,7 @@
 
 With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
 failed step it is an emergency save: the survivors that are furthest write their own parts and those of all other ranks.
+Without a survivor, `memory_save` takes over.
 """
 
 from __future__ import annotations
@@ -12,6 +13,11 @@ from dataclasses import replace
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.events import CheckpointOffered, StopRequested
 from keepstep.core.job.checkpointing.directory import settings
+from keepstep.core.job.checkpointing.memory_save import (
+    advance_memory_save,
+    begin_memory_save,
+    can_save_from_memory,
+)
 from keepstep.core.job.checkpointing.saving import (
     open_save,
     request_save,
@@ -20,6 +26,7 @@ from keepstep.core.job.checkpointing.saving import (
     unsaved_outcome,
     why_cannot_save,
 )
+from keepstep.core.job.protection.copies import has_state
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
 from keepstep.core.job.restoring import can_restore, is_warming_up
 from keepstep.core.job.stopping import stop_workers
@@ -32,7 +39,7 @@ from keepstep.core.state.nodes import AgentConnectionState
 def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
     """Stop the job, after a save unless the request is urgent."""
     checkpoints = state.checkpoints
-    if event.hard or event.refusal or not (checkpoints.last or _can_save(state)):
+    if event.hard or event.refusal or not (checkpoints.last or _can_save(state, may_be_training=True)):
         checkpoints.last = checkpoints.request = None
         stop_workers(state, event, now_s)
     elif checkpoints.last is None or checkpoints.last.restarts or checkpoints.last.ending:
@@ -44,6 +51,7 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
         # A save after which the job might have restarted becomes the last one.
         if earlier_save is not None:
             last.emergency_save = earlier_save.emergency_save
+            last.memory_save = earlier_save.memory_save
             last.needs_replicas = earlier_save.needs_replicas
             last.is_repeat = earlier_save.is_repeat
         elif growth_save is not None:
@@ -97,12 +105,14 @@ def save_first(state: JobState, last: LastSave, now_s: float) -> bool:
     return True
 
 
-def _can_save(state: JobState) -> bool:
+def _can_save(state: JobState, *, may_be_training: bool = False) -> bool:
     """Return whether the ranks may hold steps that no checkpoint has."""
     if state.config.checkpoints is None or state.checkpoints.loading is not None or why_cannot_save(state):
         return False
     if state.lifecycle.restarting or state.lifecycle.finishing or state.lifecycle.pending_exit:
         return False
+    if may_be_training and state.transparent and state.progress.setup_over:
+        return True  # resumed ranks train at once, but only the next heartbeat reports their steps
     return state.committed_steps() > state.start_step
 
 
@@ -147,6 +157,9 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
     checkpoints, report = state.checkpoints, state.recovery.failure_report
     if last.is_repeat and state.node_health.absent:
         return
+    if last.memory_save is not None:
+        advance_memory_save(state, last, now_s)
+        return
     if last.emergency_save is None:
         running = running_generation(state)
         for save in checkpoints.saves.values():
@@ -156,7 +169,7 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
         has_failed = (
             state.gone() or report or last.ending or last.rolls_back or state.exception_retries.pending
         )
-        if not has_failed and not last.is_repeat:
+        if not has_failed and not last.is_repeat and not _is_only_in_memory(state):
             request_save(state, now_s, stop=True)
             return
         last.emergency_save = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
@@ -168,6 +181,15 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
         ):
             emergency_save.until_s = None
             _assign_writers(state, last, emergency_save, now_s)
+
+
+def _is_only_in_memory(state: JobState) -> bool:
+    """Return whether all ranks are warming up, which may take longer than a scheduler waits after its signal."""
+    assert state.newest is not None
+    if state.newest.donors or state.node_health.absent:
+        return False
+    are_new = all(is_warming_up(state, n) and not has_state(state, n) for n in state.member_ranks)
+    return are_new and can_save_from_memory(state)
 
 
 def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
@@ -191,6 +213,8 @@ def step_offered(state: JobState, event: CheckpointOffered) -> None:
         last.emergency_save.asked.remove(event.worker)
         if event.step is not None:
             last.emergency_save.offers[event.worker] = (event.step, event.lineage)
+        else:
+            last.emergency_save.was_declined = True
 
 
 def _assign_writers(
@@ -201,6 +225,10 @@ def _assign_writers(
     offers = {n: offer for n, offer in emergency_save.offers.items() if state.members.workers[n].active}
     votes = Counter(offers.values())
     best = max(votes, key=lambda offer: (offer[0], votes[offer]), default=None)
+    trusts_mirrors = not (last.needs_replicas or emergency_save.was_declined)
+    if best is None and trusts_mirrors and can_save_from_memory(state):
+        begin_memory_save(state, last, now_s)
+        return
     if best is None:
         state.log("no surviving rank holds state that can be saved", "error")
         last.outcome = unsaved_outcome(state)
@@ -236,5 +264,6 @@ def last_save_deadlines(state: JobState) -> list[float | None]:
         return []
     return [
         0.0 if last.outcome else last.until_s,
+        last.memory_save.repeat_s if last.memory_save and not state.lifecycle.finishing else None,
         last.emergency_save.until_s if last.emergency_save and not state.lifecycle.finishing else None,
     ]

@@ -220,7 +220,7 @@ def _advance_save(state: JobState, save: Save, now_s: float) -> None:
         abandon(state, save)
     elif complete:
         _commit(state, save, now_s)
-    elif save.members_version != state.members.version:
+    elif save.members_version != state.members.version and not save.is_from_memory:
         save.members_version, workers = state.members.version, state.members.workers
         missing = (rank for rank in range(len(save.writers)) if rank not in save.reported)
         lost = next((rank for rank in missing if not workers[save.writers[rank]].active), None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from keepstep.core.actions import DeliverSignal
 from keepstep.core.events import NodeSignalled, SignalDeferred, StopRequested
 from keepstep.core.job.checkpointing.last_save import stop_requested
+from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.state.checkpoints import DeferredSignal
 from keepstep.core.state.job_state import JobState
 
@@ -58,7 +59,13 @@ def stop_if_all_signalled(state: JobState, now_s: float) -> None:
             draining += 1
         elif not (deferred and deferred.stops) and worker.node not in checkpoints.signalled_nodes:
             return
-    if living and not (draining == living and len(state.reserves()) >= living):
+    if living:
+        stops = not (draining == living and len(state.reserves()) >= living)
+    else:  # between two warm-ups, the job's state would leave with the agents
+        nodes = {workers[number].node for number in state.member_ranks}
+        nodes.intersection_update(state.peer_directory.connected_nodes)
+        stops = bool(nodes) and nodes.issubset(checkpoints.signalled_nodes) and can_save_from_memory(state)
+    if stops:
         stop_requested(state, StopRequested(signal=checkpoints.signal), now_s)
 
 

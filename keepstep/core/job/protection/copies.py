@@ -45,11 +45,8 @@ def mirror_nodes(state: JobState, rank: int) -> set[str]:
     return found
 
 
-def rebuilds_without_survivor(state: JobState) -> bool:
-    """Return whether the agents can restore a job that has lost every worker, within the restart budget.
-
-    They hold the mirrors, and the tensors that ranks have stashed before a restart in place.
-    """
+def agents_hold_all_ranks(state: JobState) -> bool:
+    """Return whether each rank should have a mirror, or tensors that were stashed before a restart in place."""
     mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident
     restarted = set(() if incident is None else incident.restarted_in_place)
     stashed = {state.protection.shards.get(rank, rank) for rank in restarted}
@@ -60,11 +57,18 @@ def rebuilds_without_survivor(state: JobState) -> bool:
             rank in uncovered or rank not in mirrors.assigned()
         ):
             return False
+    return True
+
+
+def rebuilds_without_survivor(state: JobState) -> bool:
+    """Return whether the agents can restore a job that has lost every worker, within the restart budget."""
+    if not agents_hold_all_ranks(state):
+        return False
     free_starts = sum(
         successor is None for old, successor in state.recovery.in_place.items() if state.is_member(old)
     )
     available = len(state.reserves()) + len(state.members.starting()) + free_starts
-    return may_start_workers(state, world_size - available)
+    return may_start_workers(state, state.config.world_size - available)
 
 
 def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:

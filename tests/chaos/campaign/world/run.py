@@ -159,9 +159,6 @@ class WorldCampaign:
 
     def _preempt(self) -> None:
         """Stop the job, and resume it on other nodes."""
-        # A stop saves nothing until a heartbeat has told the controller of a step since the resume.
-        reported = self._job.status()["step"]
-        self._until(lambda: self._job.status()["step"] > reported, "a reported step")
         began_s = time.monotonic()
         self._project.undo_edits()  # a resume would report them
         self._totals.update(faults=1)

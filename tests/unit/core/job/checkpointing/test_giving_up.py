@@ -218,3 +218,13 @@ def test_new_controller_completes_the_save():
     job.send(AgentJoined(node="node0", peer="node0:1", slots=3, workers=(0,)))
     serve_save(job)
     assert "is saved" in end_of(job)["reason"]
+
+
+@pytest.mark.parametrize("has_loaded", [False, True])
+def test_stop_after_a_resume_saves_steps_that_are_not_reported_yet(has_loaded):
+    job = CheckpointingJob(transparent=True).find(stored(STEP, mode="transparent"))
+    job.send(ModeChosen(worker=0, mode="transparent"))
+    job.start_ranks(load=has_loaded).send(StopRequested(signal="SIGTERM"))
+    if has_loaded:
+        job.save(STEP + 2)
+    assert ("is saved" in end_of(job)["reason"]) == has_loaded
