@@ -20,7 +20,7 @@ from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors
 from keepstep.core.job.protection.placement import choose_replacements, colocated_members, store_node
 from keepstep.core.job.protection.protection_status import publish_protection
-from keepstep.core.job.protection.required_protection import check_required_protection
+from keepstep.core.job.protection.required_protection import why_required_protection_fails
 from keepstep.core.job.protection.restart_budget import (
     count_worker_start,
     may_restart_all,
@@ -84,7 +84,7 @@ def advance(state: JobState, now_s: float) -> None:
         advance_retries(state, now_s)  # for workers that have waited for a save
         advance_resize(state, now_s)
     broadcast_changes(state, now_s)
-    if reason := check_required_protection(state, now_s):
+    if reason := why_required_protection_fails(state, now_s):
         give_up(state, EXIT_UNPROTECTED, reason, now_s, by="usage")
     publish_protection(state)
 

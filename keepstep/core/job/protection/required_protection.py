@@ -9,7 +9,7 @@ from keepstep.core.state.job_state import JobState
 PROTECTION_REQUIRED = "--require-protection is set, and the job is not protected: "
 
 
-def check_required_protection(state: JobState, now_s: float) -> str | None:
+def why_required_protection_fails(state: JobState, now_s: float) -> str | None:
     """Return why the job must end, if protection is required and a failure would not be repaired."""
     if not state.config.require_protection or state.phase.is_exiting or state.checkpoints.last:
         state.protection.required_by_s = None
