@@ -107,12 +107,11 @@ def _fetch_history(directory: Path, *, reader_token: str, signer_token: str) -> 
     return asyncio.run(fetch())
 
 
-def history_request(token: str, directory: Path) -> bool:
-    return _fetch_history(directory, reader_token=token, signer_token=token)
-
-
-def history_signature(token: str, directory: Path) -> bool:
-    return _fetch_history(directory, reader_token=TOKEN, signer_token=token)
+def test_history_needs_the_token_of_both_its_reader_and_its_author(tmp_path_factory) -> None:
+    directory = tmp_path_factory.mktemp("token")  # a socket's path must be short
+    assert _fetch_history(directory, reader_token=TOKEN, signer_token=TOKEN)
+    assert not _fetch_history(directory, reader_token=WRONG_TOKEN, signer_token=WRONG_TOKEN)
+    assert not _fetch_history(directory, reader_token=TOKEN, signer_token=WRONG_TOKEN)
 
 
 def bandwidth_listener(token: str, _: Path) -> bool:
@@ -165,8 +164,6 @@ def transfer_greeting(token: str, _: Path) -> bool:
         peer_greeting,
         peer_reply,
         worker_socket,
-        history_request,
-        history_signature,
         bandwidth_listener,
         agent_state_file,
         transfer_greeting,
