@@ -27,6 +27,8 @@ NOT_FROM_TORCH = {
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
     "_initial_iter_for_state_dict",
 }
+# Those of multiprocessing's resource sharer, which descriptor_sharing.py checks before it uses them.
+NOT_FROM_TORCH |= {"_resource_sharer", "_address", "_listener", "_serve", "_thread"}
 # Attributes that PyTorch sets only on some objects, so their absence proves nothing.
 OPTIONAL_ATTRIBUTES = {
     "_comm_ptr",
