@@ -339,7 +339,7 @@ class CommitCoordinator:
         if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:
                 self._store.mark_committed()
-                self._inputs.start()
+                self._inputs.committed()
                 self._check_record()
                 self._check_copies()
                 self._drills.committed(record)

@@ -141,6 +141,7 @@ class RankInputs:
         self._saved_folders: set[str] = set()
         self._checkpoint_folders: dict[str, str] = {}  # the canonical directory of each start checkpoint
         self._stopped = threading.Event()
+        self._has_committed = threading.Event()
         self._thread: threading.Thread | None = None
 
     def completed(self, history: bytes) -> bytes:
@@ -172,8 +173,9 @@ class RankInputs:
             if paths.within(folder, os.path.dirname(path)) and not path.endswith((".log", ".txt", ".jsonl")):
                 self._saved_folders.add(folder)
 
-    def start(self) -> None:
-        """Start the thread, once a commit barrier has been passed. Later calls do nothing."""
+    def committed(self) -> None:
+        """Call after each commit barrier. The first call starts the thread."""
+        self._has_committed.set()
         if self._thread is None and self._history is not None:
             self._thread = threading.Thread(target=self._watch, name="keepstep-inputs", daemon=True)
             self._thread.start()
@@ -181,6 +183,7 @@ class RankInputs:
     def stop(self) -> None:
         """End the rounds, because no replacement will follow."""
         self._stopped.set()
+        self._has_committed.set()
 
     def _publish(self) -> None:
         """Give the agent the first version of the record. The other ranks rely on exactly that one of rank 0."""
@@ -197,7 +200,7 @@ class RankInputs:
         pause_s = (interval_s - MIN_INTERVAL_S) * zlib.crc32(b"%d" % self._rank) / 2**32
         attempts = 0
         seen: object = None
-        while not self._stopped.wait(pause_s):
+        while self._await_turn(pause_s):
             pause_s = interval_s
             attempts += 1
             try:
@@ -207,6 +210,18 @@ class RankInputs:
             except Exception as error:  # protection may fail; training must not
                 self._inputs.note_error(error)
             self._rounds.run()
+
+    def _await_turn(self, pause_s: float) -> bool:
+        """Wait for the first commit after a pause. Returns False once the rounds have ended.
+
+        The agent takes any I/O of this process for progress, so a round during a hang would hide that hang.
+        """
+        if pause_s:
+            self._stopped.wait(pause_s)
+            self._has_committed.clear()
+        if not self._stopped.is_set():
+            self._has_committed.wait()
+        return not self._stopped.is_set()
 
     def _update_record(self, seen: object, *, may_be_late: bool) -> object:
         """Add what has been imported since the call that returned `seen`."""

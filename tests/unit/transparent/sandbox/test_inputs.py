@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import queue
 import random
 import subprocess
 import tempfile
@@ -19,6 +20,7 @@ from keepstep.transparent.sandbox.inputs import credentials, recording, watch
 from keepstep.transparent.sandbox.inputs.record import InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
 from keepstep.worker.process import mode, storage_errors
+from tests.support.waiting import wait_until
 from tests.unit.transparent.sandbox.conftest import Site
 
 RANK = """
@@ -313,6 +315,23 @@ def test_lasting_difference_is_reported_until_it_is_undone(inputs):
         os.rename("away", "tokens.bin")
         rounds.run()
     assert [event.differences for event in sent] == [(), ("the file tokens.bin is missing",), ()]
+
+
+def test_rank_that_hangs_runs_no_round(inputs, monkeypatch):
+    rounds = queue.Queue()
+    monkeypatch.setattr(watch, "MIN_INTERVAL_S", 1 / watch.ROUNDS_PER_S)
+    monkeypatch.setattr(watch.InputRounds, "run", lambda self: rounds.put(None))
+    monkeypatch.setattr(inputs, "note_libraries", lambda: None)
+    rank = watch.RankInputs(inputs, worker=0, rank=0, world_size=1, send=lambda message: None)
+    rank.completed(History(1, 2).encode())
+    try:
+        rank.committed()
+        rounds.get(timeout=30)
+        with pytest.raises(queue.Empty):
+            rounds.get(timeout=0.3)
+        wait_until(lambda: rank.committed() or not rounds.empty(), 30, "a round after a commit")
+    finally:
+        rank.stop()
 
 
 def test_ranks_of_a_large_job_share_the_checks(inputs, monkeypatch):
