@@ -70,13 +70,18 @@ def _descriptors() -> Iterator[tuple[int, int]]:
 
 
 def _own_sockets() -> list[socket.socket]:
-    """Return duplicates of this process's TCP sockets. The caller must close them."""
+    """Return a duplicate of each of this process's TCP sockets. The caller must close them."""
     found = []
-    for descriptor, _ in _descriptors():
+    # Other callers hold duplicates too, and duplicating those would double their number with each call.
+    duplicated: set[int] = set()
+    for descriptor, inode in _descriptors():
+        if inode in duplicated:
+            continue
         try:
             duplicate = socket.socket(fileno=os.dup(descriptor))
         except OSError:
             continue
+        duplicated.add(os.fstat(duplicate.fileno()).st_ino)  # the descriptor may have been reused meanwhile
         if duplicate.family in (socket.AF_INET, socket.AF_INET6) and duplicate.type == socket.SOCK_STREAM:
             found.append(duplicate)
         else:
