@@ -251,7 +251,7 @@ class Agent:
         self._sampler.set_hang_timeout(spec.hang_timeout_s)
         self._health_filter.judged_above = spec.judged_above
         self._backfill.begin(segments, spec.fill_grace_s, guarded=config.embedded)
-        self._peers.world_size = spec.world_size
+        self._peers.world_size = self._store.world_size = spec.world_size
         self._checkpoints.begin(spec)
         self._diagnostics.redactor.learn(spec.env)
         console = self._console_router.open(spec, config.run_dir.absolute())

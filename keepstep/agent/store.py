@@ -21,11 +21,15 @@ from keepstep.wire.messages import StoreReply, StoreRequest
 from keepstep.wire.store_batch import pack_parts
 
 MAX_VALUE_BYTES = 16 << 20
+MAX_KEY_CHARS = 4096
+MAX_PARTS = 50_000
+# The limits of any job, and what each of its ranks adds to them.
 MAX_STORE_BYTES = 512 << 20
 MAX_KEYS = 100_000
-MAX_KEY_CHARS = 4096
 MAX_WAITS = 10_000
-MAX_PARTS = 50_000
+BYTES_PER_RANK = 256 << 10
+KEYS_PER_RANK = 256
+WAITS_PER_RANK = 32
 
 Answer = Callable[[StoreReply], None]
 
@@ -47,12 +51,20 @@ class _Wait:
 
 
 class GenerationStore:
-    """One node's store. Keys start with `g<generation>/`; those of past generations are dropped."""
+    """One node's store. Keys start with `g<generation>/`; those of past generations are dropped.
+
+    Attributes:
+        world_size: The job's number of ranks, with which the limits grow.
+    """
 
     def __init__(self) -> None:
+        self.world_size = 0
         self._values: dict[str, bytes] = {}
         self._bytes = 0
         self._oldest = 0
+        # The previous generation stays for ranks that have yet to leave it, but must not take a recovery's room.
+        self._previous_keys = 0
+        self._previous_bytes = 0
         self._waits: dict[str, set[_Wait]] = {}
         self._wait_count = 0
         self._gathering: dict[str, _Wait] = {}  # combined key -> the wait for its parts
@@ -64,6 +76,18 @@ class GenerationStore:
             self._drop(key)
         for wait in {wait for key, waits in self._waits.items() if self._is_past(key) for wait in waits}:
             self._fail(wait, "this generation is over")
+        prefix = f"g{self._oldest}/"
+        sizes = [len(value) for key, value in self._values.items() if key.startswith(prefix)]
+        self._previous_keys = min(len(sizes), self._max_keys)
+        self._previous_bytes = min(sum(sizes), self._max_bytes)
+
+    @property
+    def _max_keys(self) -> int:
+        return MAX_KEYS + KEYS_PER_RANK * self.world_size
+
+    @property
+    def _max_bytes(self) -> int:
+        return MAX_STORE_BYTES + BYTES_PER_RANK * self.world_size
 
     def serve(self, request: StoreRequest, answer: Answer) -> Callable[[], None] | None:
         """Serve a request. If it blocks, return a function that cancels it."""
@@ -121,8 +145,9 @@ class GenerationStore:
             return self._found(request)
         if request.timeout_s <= 0:
             raise _RejectedError("timeout")
-        if self._wait_count >= MAX_WAITS:
-            raise _RejectedError(f"more than {MAX_WAITS} requests are waiting")
+        max_waits = MAX_WAITS + WAITS_PER_RANK * self.world_size
+        if self._wait_count >= max_waits:
+            raise _RejectedError(f"more than {max_waits} requests are waiting")
         wait = _Wait(request, answer, missing)
         wait.timer = asyncio.get_running_loop().call_later(
             min(request.timeout_s, MAX_TIMEOUT_S), self._fail, wait, "timeout"
@@ -156,11 +181,11 @@ class GenerationStore:
 
     def _set(self, key: str, value: bytes) -> None:
         old = self._values.get(key)
-        if old is None and len(self._values) >= MAX_KEYS:
-            raise _RejectedError(f"the store has reached its limit of {MAX_KEYS} keys")
+        if old is None and len(self._values) - self._previous_keys >= self._max_keys:
+            raise _RejectedError(f"the store has reached its limit of {self._max_keys} keys")
         grown = self._bytes + len(value) - len(old or b"")
-        if grown > MAX_STORE_BYTES:
-            raise _RejectedError(f"the store would hold more than {MAX_STORE_BYTES} bytes")
+        if grown - self._previous_bytes > self._max_bytes:
+            raise _RejectedError(f"the store would hold more than {self._max_bytes} bytes")
         self._values[key] = value
         self._bytes = grown
         for wait in list(self._waits.get(key, ())):

@@ -1,4 +1,4 @@
-"""Default timeouts of recovery and migration, scaled by a job's step time, state size and start-up time."""
+"""Default timeouts of recovery and migration, scaled by a job's ranks, step time, state size and start-up time."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 MAX_TIMEOUT_S = 86_400.0
 SLOW_COPY_BYTES_PER_S = 100e6  # gigabit Ethernet
+# All ranks dial the store at once, and its agent does their handshakes one at a time.
+HANDSHAKE_S_PER_RANK = 0.01
 _KEPT_INTERVALS = 8
 
 
@@ -31,20 +33,22 @@ class Workload:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutRule:
-    """A timeout that allows for a number of steps, state copies, worker start-ups and NCCL setups."""
+    """A timeout that allows for a number of steps, state copies, worker start-ups, NCCL setups and ranks."""
 
     minimum_s: float
     steps: float = 0.0
     copies: float = 0.0
     startups: float = 0.0
     nccl_setups: float = 0.0
+    per_rank_s: float = 0.0
 
-    def timeout_s(self, workload: Workload) -> float:
+    def timeout_s(self, workload: Workload, world_size: int = 0) -> float:
         scaled_s = (
             self.steps * workload.step_s
             + self.copies * workload.state_bytes / SLOW_COPY_BYTES_PER_S
             + self.startups * workload.startup_s
             + self.nccl_setups * workload.nccl_setup_s
+            + self.per_rank_s * world_size
         )
         return max(self.minimum_s, min(scaled_s, MAX_TIMEOUT_S))
 
@@ -53,7 +57,7 @@ class TimeoutRule:
 RULES = {
     "members": TimeoutRule(600.0, steps=10, copies=1, startups=3),
     "abort": TimeoutRule(60.0, steps=4),
-    "connect": TimeoutRule(15.0),
+    "connect": TimeoutRule(15.0, per_rank_s=0.05),
     "communicator": TimeoutRule(120.0, nccl_setups=4),
     "collective": TimeoutRule(15.0),
     "stall": TimeoutRule(30.0, steps=8),

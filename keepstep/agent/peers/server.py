@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from keepstep.core.timeouts import HANDSHAKE_S_PER_RANK
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.address import format_address
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, pop_frame
@@ -24,9 +25,11 @@ from keepstep.wire.messages import PeerHello
 
 ROLES = ("store", "keep", "mirror", "agent")
 HELLO_TIMEOUT_S = 10.0
-# All workers of a job connect at once to the agent that hosts a generation's store.
+# All workers of a job connect at once to the agent that hosts a generation's store. So each rank adds to
+# these two limits, and to the time for a hello.
 MAX_CONNECTIONS = 32_768
 MAX_UNAUTHENTICATED = 4096
+CONNECTIONS_PER_RANK = 4
 BACKLOG = 4096
 MAX_UNSENT_BYTES = 4 * MAX_FRAME_BYTES
 WARNING_INTERVAL_S = 10.0
@@ -74,6 +77,7 @@ class PeerListener:
         self.service = service
         self.connections: set[PeerConnection] = set()
         self.unauthenticated = 0
+        self.world_size = 0
         self.preferred_port = 0  # tried first if `port` is 0
         self._host = host
         self._port = port
@@ -153,13 +157,19 @@ class PeerConnection(asyncio.Protocol):
         self._transport = transport
         listener.connections.add(self)
         listener.unauthenticated += 1
-        if listener.unauthenticated > MAX_UNAUTHENTICATED or len(listener.connections) > MAX_CONNECTIONS:
+        for_ranks = CONNECTIONS_PER_RANK * listener.world_size
+        if (
+            listener.unauthenticated > MAX_UNAUTHENTICATED + for_ranks
+            or len(listener.connections) > MAX_CONNECTIONS + for_ranks
+        ):
+            listener.warn(f"{len(listener.connections)} connections are too many")
             self.abort()
             return
         name = transport.get_extra_info("peername")
         self._peer = format_address(*name[:2]) if name else "unknown address"
         loop = asyncio.get_running_loop()
-        self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.abort)
+        limit_s = HELLO_TIMEOUT_S + HANDSHAKE_S_PER_RANK * listener.world_size
+        self._deadline = loop.call_later(limit_s, self.abort)
         transport.write(self._handshake.banner)
 
     def connection_lost(self, error: Exception | None) -> None:

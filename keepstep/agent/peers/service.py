@@ -106,6 +106,9 @@ class PeerService:
 
     def announce(self, announce: Announce) -> None:
         """Apply a new generation and disconnect the workers that it fences."""
+        # Every member connects to the agent that hosts the store, and an elastic job changes its size.
+        members = len(announce.generation.members)
+        self._store.world_size = self._listener.world_size = members
         self.backups.announce(self._announcements.fresh_since, self._published())
         self._listener.abort(lambda hello: self._announcements.why_fenced(hello.worker) is not None)
         self.replay_logs.announced()

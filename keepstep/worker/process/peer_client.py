@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from keepstep.core.actions import Announce
+from keepstep.core.timeouts import HANDSHAKE_S_PER_RANK
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire import codec, framing
@@ -82,7 +83,8 @@ class PeerDirectory:
             raise ProtectionError(
                 f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
-        return lambda on_socket: self.dial(PeerRoute(node, address), "store", on_socket)
+        limit_s = CONNECT_TIMEOUT_S + HANDSHAKE_S_PER_RANK * len(generation.ranks)
+        return lambda on_socket: self.dial(PeerRoute(node, address), "store", on_socket, limit_s)
 
     def dial(
         self,

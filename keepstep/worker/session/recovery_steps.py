@@ -119,7 +119,7 @@ def connect_group(session: Session, group: Any) -> None:
             store,
             group.getRank(),
             group.size(),
-            timeouts.timeout_s(session, "connect"),
+            timeouts.connect_timeout_s(session, group.registry.world_size),
             group.nccl_request,
         )
     group.connected(inner, session.segment.generation)

@@ -21,6 +21,11 @@ def timeout_s(session: Session, name: str) -> float:
     return session.link.welcome.timeouts.get(name) or RULES[name].timeout_s(session.segment.workload)
 
 
+def connect_timeout_s(session: Session, world_size: int) -> float:
+    """Return the time that a gloo group may take to connect, once its members have arrived."""
+    return session.link.welcome.timeouts.get("connect") or RULES["connect"].timeout_s(Workload(), world_size)
+
+
 def nccl_setup_timeout_s(session: Session, is_fresh: bool, group_timeout_s: float) -> float:
     """Return the time that a communicator's setup may take. In a fresh generation, none has been measured."""
     unmeasured_s = group_timeout_s if is_fresh else 0.0

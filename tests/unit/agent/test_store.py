@@ -157,3 +157,29 @@ def test_invalid_requests_are_rejected(op: str, keys: tuple[str, ...]) -> None:
         assert reply is not None and not reply.ok and reply.detail
 
     run(scenario)
+
+
+def test_limits_grow_with_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    for limit in ("MAX_KEYS", "MAX_STORE_BYTES", "MAX_WAITS"):
+        monkeypatch.setattr(module, limit, 0)
+
+    async def scenario(c: Client) -> None:
+        c.store.world_size = 4
+        assert all(c.ask("set", f"g0/{index}", value=bytes(1000)).ok for index in range(4 * 70))
+        assert all(c.ask("wait", "g0/absent", timeout_s=50) is None for _ in range(4 * 22))
+
+    run(scenario)
+
+
+def test_previous_generation_takes_no_room_from_a_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_KEYS", 1)
+    monkeypatch.setattr(module, "MAX_STORE_BYTES", 10)
+
+    async def scenario(c: Client) -> None:
+        for generation in range(4):
+            c.store.announce(generation)
+            assert c.ask("set", f"g{generation}/a", value=bytes(10)).ok
+            assert "10 bytes" in c.ask("set", f"g{generation}/a", value=bytes(11)).detail
+            assert "1 keys" in c.ask("set", f"g{generation}/b").detail
+
+    run(scenario)

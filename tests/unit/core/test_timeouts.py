@@ -45,6 +45,13 @@ def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
     assert timeouts.timeout_s(session, name) == 7.0
 
 
+def test_connect_timeout_grows_with_the_job_unless_set(session: Any) -> None:
+    assert timeouts.connect_timeout_s(session, 8) == 15
+    assert timeouts.connect_timeout_s(session, 2000) == 100
+    session.link.welcome.timeouts["connect"] = 7.0
+    assert timeouts.connect_timeout_s(session, 2000) == 7
+
+
 def test_nccl_setup_gets_the_groups_timeout_until_it_is_measured(session: Any) -> None:
     session.fixed_nccl_setup_s = None
     assert timeouts.nccl_setup_timeout_s(session, True, 1800) == 1800

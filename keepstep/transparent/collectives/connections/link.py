@@ -28,7 +28,7 @@ from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.groups.work import POLL_INTERVAL
 from keepstep.worker.process.error_origin import describe_setup_failure
 from keepstep.worker.session.session import Session
-from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.session.timeouts import connect_timeout_s
 
 LINK_ERRORS = (RuntimeError, OSError, ProtectionError)
 _CPU = torch.device("cpu")
@@ -132,7 +132,7 @@ class GenerationGroups:
         store.set(f"arrived/{name}/{rank}", "1")
         store.gather(f"arrived/{name}/", size, MAX_TIMEOUT_S)
         with store.connecting(f"group/{name}", size) as prefixed:
-            limit_s = timeout_s(self.session, "connect")
+            limit_s = connect_timeout_s(self.session, len(self.generation.ranks))
             if spec.uses_nccl:
                 inner = self.fabric.connect(prefixed, rank, size, limit_s, spec.nccl)
             else:
