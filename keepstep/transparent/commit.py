@@ -16,7 +16,6 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import BACKWARD_LOSS_KEY, Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.errors import ProtectionError
 from keepstep.transparent import backward_loss, library_limits
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
@@ -32,6 +31,7 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
+from keepstep.transparent.tensors.findings import ReplicasUnknown
 from keepstep.transparent.tensors.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
@@ -44,6 +44,7 @@ from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 
 MAX_LISTED = 3
 MAX_ASSUMED = 32  # variables that an incident names
@@ -81,6 +82,7 @@ class CaptureBackoff:
         self._session = session
         self._passed_step = 0
         self._counted_in: AgentStore | None = None
+        self._errors = StoreErrorGuard(session, "captures cannot pause while the job is unprotected")
 
     @property
     def is_active(self) -> bool:
@@ -97,11 +99,10 @@ class CaptureBackoff:
         if store is None or not (is_failing or was_counted):
             return False
         self._counted_in = store if is_failing else None
-        try:
+        failing_ranks = 0
+        with self._errors.using(store):
             # A rank is protected again after ten successes, so the others have long resumed by then.
             failing_ranks = store.add(_FAILING_RANKS, is_failing - was_counted)
-        except (ProtectionError, TimeoutError):  # a recovery has begun
-            return False
         return (
             is_failing and failing_ranks == self._session.world_size and step % period >= CAPTURES_PER_PERIOD
         )
@@ -136,6 +137,7 @@ class CommitCoordinator:
         self._inputs = inputs
         self._mirror = mirror
         self._unreplicated: list[Problem] = []  # found by the last capture
+        self._lacked_replica_sets = False
         self._census = census
         self._drills = drills
         self._saver = saver
@@ -443,11 +445,15 @@ class CommitCoordinator:
         checks, problems = self._session.checks, self._unreplicated
         step, alone = self._session.machine.step_count, any(isinstance(one, Alone) for one in problems)
         needs_mirror = alone or all(isinstance(problem, Unshared) for problem in problems)
-        if not problems:
+        lacked_sets = self._lacked_replica_sets
+        self._lacked_replica_sets = any(isinstance(problem, ReplicasUnknown) for problem in problems)
+        if not problems and lacked_sets and not self._backoff.is_active:
+            checks.passed(REPLICA_CHECK)  # at once, because the sets are never forgotten
+        elif not problems:
             checks.held(REPLICA_CHECK)
         elif needs_mirror and self._mirror.covered:
             checks.passed(REPLICA_CHECK)
-        elif needs_mirror and (why := self._mirror.why_uncovered()):
+        elif needs_mirror and not self._lacked_replica_sets and (why := self._mirror.why_uncovered()):
             state = "its parameters and optimizer state" if alone else problems[0].path
             checks.failed(REPLICA_CHECK, UNCOVERED.format(state=state, why=why), step)
         else:

@@ -37,6 +37,15 @@ class Store(dict):
     def set(self, key: str, value: bytes | str) -> None:
         self[key] = value.encode() if isinstance(value, str) else value
 
+    set_once = set
+
+    def delete_key(self, key: str) -> None:
+        self.pop(key, None)
+
+    def delete_gathered(self, prefix: str, count: int) -> None:
+        for rank in range(count):
+            self.delete_key(f"{prefix}{rank}")
+
     def get_within(self, key: str, timeout_s: float) -> bytes:
         return self[key]
 

@@ -6,18 +6,17 @@ publishes the fingerprints of its constants, and offers a drill only those that 
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 from collections.abc import Sequence
 
-from keepstep.errors import ProtectionError
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.tensors import pages
 from keepstep.transparent.tensors.served_state import HELD
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.source import MAX_SOURCES
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
@@ -28,13 +27,14 @@ class SharedConstants:
     def __init__(self, session: Session, rank: int) -> None:
         self._session, self._rank = session, rank
         self._generation: int | None = None
+        self._errors = StoreErrorGuard(session, "drills cannot compare constants with a replica's")
 
     def publish(self, record: CommitRecord) -> None:
         """Put the fingerprints into the store, once for each generation."""
         session = self._session
         generation, store = session.generation_number, session.store
         if generation != self._generation and store is not None:
-            with contextlib.suppress(ProtectionError, TimeoutError):  # a recovery has begun
+            with self._errors.using(store):
                 store.set(_key(self._rank), json.dumps([row.fingerprint for row in _outside(record)]))
                 self._generation = generation
 
@@ -42,16 +42,17 @@ class SharedConstants:
         """Return the fingerprints that no replica among `holders` has, or None if that is not known yet."""
         found = {row.fingerprint for row in _outside(record) if row.flags & StorageFlag.INITIAL}
         store = self._session.store
-        try:
+        if store is None:
+            return None if found else found
+        with self._errors.using(store):
             for rank in [rank for rank in holders if rank != self._rank][:MAX_SOURCES]:
                 if not found:
                     break
-                if store is None or not store.check([_key(rank)]):
+                if not store.check([_key(rank)]):
                     return None
                 found.difference_update(json.loads(store.get(_key(rank))))
-        except (ProtectionError, TimeoutError):
-            return None
-        return found
+            return found
+        return None
 
 
 def without(

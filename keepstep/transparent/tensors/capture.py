@@ -254,9 +254,10 @@ class Capturer:
     def _problems(self, capture: OptimizerCapture) -> tuple[Problem, ...]:
         found = [findings.unsupported(path, name) for path, name in capture.layout.unsupported[:1]]
         found += [findings.unsupported("state", name) for name in capture.values.unsupported[:1]]
-        own = self._peers.own
-        if own is not None and len(own["ranks"]) == 1:
-            found.append(findings.alone(own["split_by"]))
+        if self._peers.is_alone:
+            found.append(findings.alone(self._peers.split_by()))
+        elif why := self._peers.why_unknown():
+            found.append(findings.replicas_unknown(why))
         elif names := self._served.uncopied():
             found.append(findings.uncopied(names))
         elif self._uncarried:

@@ -26,6 +26,12 @@ class Alone(NoReplica):
     __slots__ = ()
 
 
+class ReplicasUnknown(Alone):
+    """The replica sets are overdue, so only a mirror is known to hold the rank's state."""
+
+    __slots__ = ()
+
+
 class Unshared(NoReplica):
     """The rank has large tensors that its replica lacks, so a recovery would use its mirror."""
 
@@ -38,6 +44,14 @@ def alone(split_by: Sequence[str]) -> Alone:
         "optimizer",
         f"no other rank holds the same parameters and optimizer state{detail}",
         "Mirror them with --redundancy auto, or run at least two data-parallel replicas with DDP or HSDP.",
+    )
+
+
+def replicas_unknown(why: str) -> ReplicasUnknown:
+    return ReplicasUnknown(
+        "optimizer",
+        f"its replicas are unknown ({why}), and no mirror holds its state",
+        "The ranks keep trying. If this lasts, look for a warning in their logs, or use --redundancy mirror.",
     )
 
 

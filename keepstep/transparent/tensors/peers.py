@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.core.replicas.comparison import (
@@ -18,17 +19,23 @@ from keepstep.core.replicas.comparison import (
     decode_all,
     derive_sets,
     encode,
+    list_names,
 )
-from keepstep.errors import ProtectionError
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.layout import Region, StorageLayout
 from keepstep.worker.session.rank_environment import ranks_per_node
+from keepstep.worker.session.store_errors import StoreErrorGuard
 
 if TYPE_CHECKING:
     from keepstep.worker.groups.store import AgentStore
     from keepstep.worker.session.session import Session
 
-_CONTRIBUTE_INTERVAL = 4  # steps until the next attempt, if a failure has interrupted one
+_CONTRIBUTE_INTERVAL = 4  # steps between attempts, after one at each of the job's first steps
+_UPDATES_PER_ATTEMPT = 2  # one to contribute, and one to learn the result
+# One rank reads all contributions, so each has only a digest per bucket of tensors. A single digest would not
+# tell a replica with a corrupted tensor from a rank with another shard.
+_BUCKETS = 32
+_BUCKET_MARK = "#"
 _COMPARE_STEP, _COMPARE_INTERVAL = 3, 7  # odd, so that optimizers that step in turn are all covered
 _MAX_PEERS = 8
 _SETS = "tensors/sets"
@@ -58,6 +65,11 @@ class Peers:
         self._sets: list[dict[str, Any]] = []  # each with "shard", "ranks" and "split_by"
         self._own: tuple[int | None, dict[str, Any] | None] = (None, None)
         self._contributed = False
+        self._buckets: dict[str, list[str]] = {}
+        self._opened_attempt: tuple[AgentStore, int] | None = None  # with its step, if this rank was first
+        self._updates_without_sets = 0
+        self._sets_errors = StoreErrorGuard(session, "the ranks cannot find their replicas")
+        self._summary_errors = StoreErrorGuard(session, "snapshots are not compared with a replica's")
         self._updates_with_sets = 0
         self._published: tuple[AgentStore, int] | None = None
         self._store_since: tuple[AgentStore | None, int] = (None, 0)  # and the step of its first commit point
@@ -80,6 +92,22 @@ class Peers:
         """Whether the last committed snapshot is known to hold the sets. It was taken before its update."""
         return self._updates_with_sets > 1
 
+    def why_unknown(self) -> str | None:
+        """Return why the sets are unknown, or None if they are known or the first attempt is still running."""
+        if self._sets or self._updates_without_sets < _UPDATES_PER_ATTEMPT:
+            return None
+        return self._sets_errors.reason or "the ranks have not completed their exchange of checksums"
+
+    def split_by(self) -> list[str]:
+        """Name state that separates this rank from others of its structure, as far as this worker knows it."""
+        found = []
+        for key in [] if self.own is None else self.own["split_by"]:
+            if names := self._buckets.get(key):
+                found.append(f"one of {list_names(names)}" if len(names) > 1 else names[0])
+            elif not key.startswith(_BUCKET_MARK):
+                found.append(key)
+        return found
+
     def shard(self) -> str:
         own = self.own
         return self.structure if own is None else own["shard"]
@@ -98,36 +126,50 @@ class Peers:
         """Publish checksums after an update, if it is time. The last rank to do so derives the sets."""
         session, store = self._session, self._store()
         step = session.machine.step_count
-        if self._sets or store is None or step % _CONTRIBUTE_INTERVAL:
+        if self._sets or store is None or (step > _CONTRIBUTE_INTERVAL and step % _CONTRIBUTE_INTERVAL):
             return
         self._contributed = True
+        checksums = table_of(layout.regions)
+        self._buckets = _buckets(checksums)
+        table = {bucket: _digest(checksums, names) for bucket, names in self._buckets.items()}
         # A first update may change nothing, if the learning rate starts at zero.
-        table = {
-            **table_of(layout.regions),
-            "the gradient": ReplicaEntry(gradients_digest, 1, ReplicaKind.SYNCHRONIZED),
-        }
-        try:
-            store.set(
-                f"tensors/table/{step}/{session.rank}",
-                self.structure.encode() + b" " + encode(table),
-            )
-            if store.add(f"tensors/arrived/{step}", 1) == session.world_size:
-                store.set(_SETS, _derive(store.gather(f"tensors/table/{step}/", session.world_size, 0)))
-        except (ProtectionError, TimeoutError):
-            pass  # a recovery has begun
+        table["the gradient"] = ReplicaEntry(gradients_digest, 1, ReplicaKind.SYNCHRONIZED)
+        prefix = _attempt_prefix(step)
+        with self._sets_errors.using(store):
+            store.set(f"{prefix}{session.rank}", self.structure.encode() + b" " + encode(table))
+            arrived = store.add(f"{prefix}arrived", 1)
+            if arrived == 1:
+                self._opened_attempt = (store, step)
+            if arrived == session.world_size:
+                store.set(_SETS, _derive(store.gather(prefix, session.world_size, 0)))
 
     def poll(self) -> None:
         """Learn the sets, which the commit barrier after `contribute` has made visible. Call once per update."""
-        if self._contributed and not self._sets and (store := self._store()) is not None:
-            try:
+        store = self._store()
+        if store is not None and self._contributed:
+            with self._sets_errors.using(store):
                 self.adopt(store)
-            except (ProtectionError, TimeoutError):
-                pass
-        self._updates_with_sets += bool(self._sets)
+                self._delete_attempt(store)
+        if self._sets:
+            self._updates_with_sets += 1
+        elif store is not None:
+            self._updates_without_sets += 1
+
+    def _delete_attempt(self, store: AgentStore) -> None:
+        """Delete the keys of the previous step's attempt. Its first rank does, since there may be no last one."""
+        if self._opened_attempt is None:
+            return
+        opened_in, step = self._opened_attempt
+        self._opened_attempt = None
+        if opened_in is store:
+            prefix = _attempt_prefix(step)
+            store.delete_gathered(prefix, self._session.world_size)
+            store.delete_key(f"{prefix}arrived")
 
     def publish(self, store: AgentStore) -> None:
+        """Pass the sets on to a new generation, before its rendezvous."""
         if self._encoded:
-            store.set(_SETS, self._encoded)
+            store.set_once(_SETS, self._encoded)
 
     def adopt(self, store: AgentStore) -> None:
         if not self._sets and store.check([_SETS]):
@@ -193,11 +235,9 @@ class Peers:
         store, step = self._store(), self._session.machine.step_count
         if store is None or self._neighbor() is None:
             return
-        try:
+        with self._summary_errors.using(store):
             store.set(_summary_key(self._session.rank, step), json.dumps({**summary, "step": step}))
             self._published = (store, step) if summary else None
-        except (ProtectionError, TimeoutError):
-            pass
 
     def collect(self) -> tuple[int, dict[str, Any] | None] | None:
         """Return a replica's rank and summary, one commit point after `announce`. Call at every commit point.
@@ -211,21 +251,42 @@ class Peers:
             return None
         (store, step), self._published, neighbor = self._published, None, self._neighbor()
         key = _summary_key(neighbor, step)
-        try:
-            if neighbor is None or store is not self._store():
-                return None
-            summary = json.loads(store.get(key)) if store.check([key]) else None
-        except (ProtectionError, TimeoutError):
+        if neighbor is None or store is not self._store():
             return None
-        if summary is not None and summary["step"] == step:
-            return (neighbor, summary) if len(summary) > 1 else None  # else it has skipped its capture
-        # In a generation's first step, the replica may have announced to the previous one.
-        return (neighbor, None) if step > self._store_since[1] else None
+        with self._summary_errors.using(store):
+            summary = json.loads(store.get(key)) if store.check([key]) else None
+            if summary is not None and summary["step"] == step:
+                return (neighbor, summary) if len(summary) > 1 else None  # else it has skipped its capture
+            # In a generation's first step, the replica may have announced to the previous one.
+            if step > self._store_since[1]:
+                return (neighbor, None)
+        return None
 
 
 def _summary_key(rank: int | None, step: int) -> str:
     """Alternate between two keys, because a rank may announce the next step before its replica has collected."""
     return f"tensors/summary/{rank}/{step % 2}"
+
+
+def _attempt_prefix(step: int) -> str:
+    return f"tensors/digests/{step}/"
+
+
+def _buckets(names: Iterable[str]) -> dict[str, list[str]]:
+    """Divide names by their hashes, so that ranks agree even if one has state that another lacks."""
+    buckets: dict[str, list[str]] = {}
+    for name in sorted(names):
+        buckets.setdefault(f"{_BUCKET_MARK}{zlib.crc32(name.encode()) % _BUCKETS}", []).append(name)
+    return buckets
+
+
+def _digest(table: Table, names: Sequence[str]) -> ReplicaEntry:
+    checksums = json.dumps({name: table[name].checksum for name in names})
+    return ReplicaEntry(
+        checksum=int.from_bytes(hashlib.blake2b(checksums.encode(), digest_size=8).digest()),
+        bytes=sum(table[name].bytes for name in names),
+        kind=ReplicaKind.SYNCHRONIZED,
+    )
 
 
 def _derive(contributions: tuple[bytes, ...]) -> bytes:
@@ -239,5 +300,6 @@ def _derive(contributions: tuple[bytes, ...]) -> bytes:
         for one in found:
             split = hashlib.blake2b(f"{structure} {one.ranks}".encode(), digest_size=16).hexdigest()
             shard = structure if len(found) == 1 else split
-            sets.append({"shard": shard, "ranks": one.ranks, "split_by": one.split_by[:3]})
+            # Every snapshot holds all sets, so each names only one example.
+            sets.append({"shard": shard, "ranks": one.ranks, "split_by": one.split_by[:1]})
     return json.dumps(sets).encode()

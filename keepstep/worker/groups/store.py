@@ -177,6 +177,15 @@ class AgentStore(dist.Store):
         finally:
             self._addresses = None
 
+    def set_once(self, key: str, value: bytes) -> None:
+        """Set a value that many ranks have. Only the first caller sends it, so it is visible after a barrier."""
+        if self.add(f"{key}/writers", 1) == 1:
+            self.set(key, value)
+
+    def delete_gathered(self, prefix: str, count: int) -> None:
+        """Delete the keys of a `gather`, complete or not, and the batch that the agent has made of them."""
+        self._request("delete", [f"{prefix}*{count}", *(f"{prefix}{part}" for part in range(count))])
+
     def get_within(self, key: str, timeout_s: float) -> bytes:
         """Return the value of `key`. Raises TimeoutError if it is not set within `timeout_s` seconds."""
         return self._request("get", [key], timeout_s=timeout_s).values[0]

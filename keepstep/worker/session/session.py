@@ -211,6 +211,11 @@ class Session:
         """Whether the training thread must run a recovery before anything else."""
         return self.groups.aborted or bool(self.todo)
 
+    @property
+    def is_changing_generation(self) -> bool:
+        """Whether a recovery, a migration's switch or the job's end has begun. Each may close the store."""
+        return self.groups.aborted or self.released or self.machine.phase is WorkerPhase.CONNECT
+
     def describe(self) -> str:
         """Return this worker's identity and position, for log lines and errors."""
         return (

@@ -151,3 +151,12 @@ def test_parameters_and_gradients_can_still_be_swapped(monkeypatch):
     job = Job(Script, LARGE)
     job.train(2)
     assert job.lost.script.model.double()[0].weight.grad.dtype is torch.float64
+
+
+def test_rank_needs_a_mirror_while_its_replicas_are_unknown():
+    job = Job(Script)
+    job.lost.session.world_size = job.survivor.session.world_size = 3
+    job.train(3)
+    [problem] = job.lost.snapshot.problems
+    assert isinstance(problem, Alone)
+    assert "replicas are unknown" in problem.reason
