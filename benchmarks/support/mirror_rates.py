@@ -89,7 +89,7 @@ def client(address: str, *, local: bool, limited: bool = False) -> MirrorClient:
             sock.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, int(LINK_BYTES_PER_S / DATA_CONNECTIONS))
         return sock
 
-    return MirrorClient(connect, lambda rank: None, print)
+    return MirrorClient(connect, lambda *_: None, print)
 
 
 def timed(work: Callable[[], None]) -> tuple[float, float]:

@@ -179,6 +179,8 @@ class Announce:
         mirrors_pending: Which ranks are mirrored will be decided once all have described their state.
         fresh_since: The last generation that started all ranks, for nodes that joined later or missed it.
         workload: The ranks' largest measurements, by which a new worker scales its timeouts.
+        hosts: The first of several consecutive ranks -> the node that runs them.
+        former_mirrors: Rank -> the node whose copy covers it, until the one in `mirrors` is complete.
     """
 
     generation: Generation
@@ -191,6 +193,8 @@ class Announce:
     mirrors_pending: bool = False
     fresh_since: int = 0
     workload: Workload = field(default_factory=Workload)
+    hosts: Mapping[int, str] = field(default_factory=dict)
+    former_mirrors: Mapping[int, str] = field(default_factory=dict)
 
     def backups_of(self, node: str) -> dict[str, str]:
         """Return the address of each backup node of `node`."""

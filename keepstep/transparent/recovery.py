@@ -237,7 +237,7 @@ class RecoveryThread:
             return
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
         self._keep_state(generation, holders=(), restart={session.rank})
-        if stored_as is not None and is_stored(session, stored_as):
+        if stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned):
             self._restart(f"{_CANNOT_REPLAY}, so it does not wait for the warm-up")
 
     def _keep_state(self, generation: Generation, holders: Sequence[int], restart: Set[int | None]) -> None:

@@ -45,6 +45,10 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
         mirrors_gone=tuple(old.mirrors.keys() - new.mirrors.keys()),
         mirrors_pending=new.mirrors_pending,
         workload=new.workload,
+        hosts=_different(old.hosts, new.hosts),
+        hosts_gone=tuple(old.hosts.keys() - new.hosts.keys()),
+        former_mirrors=_different(old.former_mirrors, new.former_mirrors),
+        former_mirrors_gone=tuple(old.former_mirrors.keys() - new.former_mirrors.keys()),
     )
 
 
@@ -79,6 +83,8 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         mirrors_pending=change.mirrors_pending,
         fresh_since=old.fresh_since,
         workload=change.workload,
+        hosts=_merged(old.hosts, change.hosts, change.hosts_gone),
+        former_mirrors=_merged(old.former_mirrors, change.former_mirrors, change.former_mirrors_gone),
     )
 
 

@@ -98,13 +98,15 @@ class Fetch:
 
     For a replay log, `lineage=WHOLE` accepts only one that includes the first steps. For a state record,
     `lineage=NEWEST` asks for the last one that the rank stored, which may not have been committed.
-    "mirror" asks for a JSON list of the nodes that hold a mirror of the rank.
+    "mirror" asks for a JSON list of the nodes that hold a mirror of the rank. With `replicas`, it asks for some
+    of the nodes on which those ranks have stashed their shard under `rank`.
     """
 
     request: int
     what: Literal["record", "journal", "mirror"]
     rank: int
     lineage: str = ""
+    replicas: tuple[int, ...] = ()
 
 
 @message("Fetched")
@@ -335,6 +337,10 @@ class AnnounceChange:
     mirrors_gone: tuple[int, ...] = ()
     mirrors_pending: bool = False
     workload: Workload = field(default_factory=Workload)
+    hosts: Mapping[int, str] = field(default_factory=dict)
+    hosts_gone: tuple[int, ...] = ()
+    former_mirrors: Mapping[int, str] = field(default_factory=dict)
+    former_mirrors_gone: tuple[int, ...] = ()
 
 
 @message("Ask")

@@ -50,7 +50,9 @@ class MirrorNodes:
     def client(self, worker=0, token=TOKEN):
         return MirrorClient(
             lambda *route: self.dial(*route, worker=worker, token=token),
-            lambda rank: json.dumps([node for node, one in self.stores.items() if one.holds(rank)]).encode(),
+            lambda rank, replicas: json.dumps(
+                [node for node, one in self.stores.items() if one.holds(rank)]
+            ).encode(),
             self.warnings.append,
         )
 

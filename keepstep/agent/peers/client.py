@@ -1,7 +1,4 @@
-"""Requests and reachability probes to other agents.
-
-Each request uses its own connection and has one overall deadline.
-"""
+"""Requests and reachability probes to other agents."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import asyncio
 import contextlib
 import ssl
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from keepstep.errors import WireError
@@ -32,23 +30,39 @@ async def call(
     tls: ssl.SSLContext | None = None,
 ) -> Any:
     """Send `message` and return the reply. Raises one of CALL_FAILURES."""
-    async with asyncio.timeout(timeout_s):
-        host, port = parse_address(address)
-        reader, writer = await asyncio.open_connection(host, port, ssl=tls)
-        try:
-            hello = PeerHello(version=PROTOCOL_VERSION, node=node, to=address, role="agent")
-            handshake = CallerHandshake(token, await reader.readexactly(BANNER_BYTES), hello)
-            await write_frame(writer, handshake.greeting)
-            if isinstance(welcome := handshake.verify(await read_frame(reader)), Fenced):
-                raise WireError(welcome.reason)
-            await write_frame(writer, encode(message))
-            if (reply := await read_frame(reader)) is None:
-                raise WireError("the peer closed the connection without a reply")
-            return decode(reply)
-        finally:
-            writer.close()
-            with contextlib.suppress(OSError, TimeoutError):
-                await writer.wait_closed()
+    async with asyncio.timeout(timeout_s), connect(address, token=token, node=node, tls=tls) as ask:
+        return await ask(message)
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    address: str, *, token: str, node: str, tls: ssl.SSLContext | None
+) -> AsyncIterator[Callable[[object], Awaitable[Any]]]:
+    """Yield a function that sends a message and returns the reply.
+
+    The caller sets the deadline. Raises one of CALL_FAILURES.
+    """
+    host, port = parse_address(address)
+    reader, writer = await asyncio.open_connection(host, port, ssl=tls)
+
+    async def ask(message: object) -> Any:
+        await write_frame(writer, encode(message))
+        if (reply := await read_frame(reader)) is None:
+            raise WireError("the peer closed the connection without a reply")
+        return decode(reply)
+
+    try:
+        hello = PeerHello(version=PROTOCOL_VERSION, node=node, to=address, role="agent")
+        handshake = CallerHandshake(token, await reader.readexactly(BANNER_BYTES), hello)
+        await write_frame(writer, handshake.greeting)
+        if isinstance(welcome := handshake.verify(await read_frame(reader)), Fenced):
+            raise WireError(welcome.reason)
+        yield ask
+    finally:
+        # Closing a TLS connection in order would wait 30 s for a silent peer, even after the deadline.
+        writer.transport.abort()
+        with contextlib.suppress(OSError):
+            await writer.wait_closed()
 
 
 async def probe(address: str, timeout_s: float) -> str:

@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import time
-from collections.abc import Callable
+from bisect import bisect
+from collections.abc import Callable, Sequence
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
-from keepstep.agent.peers.client import CALL_FAILURES, call
+from keepstep.agent.peers.queries import PeerQueries, PeerSearch
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
@@ -26,7 +26,7 @@ SWEEP_INTERVAL_S = 0.25
 LOOKUP_TIMEOUT_S = 1.0
 # Giving up on a mirror that should exist rolls the job back, which costs more than waiting for a busy node.
 PATIENT_LOOKUP_TIMEOUT_S = 5.0
-MAX_CALLS = 256
+SAMPLED_REPLICA_NODES = 7
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,11 @@ class MirrorService:
     """The mirrors on one node. `published` returns a step that all ranks have reached."""
 
     def __init__(
-        self, config: AgentConfig, announcements: AnnouncedMembership, published: Callable[[], int]
+        self,
+        config: AgentConfig,
+        announcements: AnnouncedMembership,
+        published: Callable[[], int],
+        queries: PeerQueries,
     ) -> None:
         self.store = MirrorStore(limit_bytes=config.mirror_memory_bytes)
         self.server = MirrorServer(
@@ -45,7 +49,7 @@ class MirrorService:
         self._announcements = announcements
         self._published = published
         self._listening = asyncio.Event()
-        self._calls = asyncio.Semaphore(MAX_CALLS)
+        self._queries = queries
 
     def refer(self, peer_address: str, send: Callable[[bytes], None]) -> Referral:
         """Send a worker the address of the mirror listener. Raises WireError if it cannot be opened."""
@@ -86,50 +90,59 @@ class MirrorService:
         return PeerFetched(data=b"" if self.store.holds(fetch.rank) else None)
 
     async def locate(self, fetch: Fetch) -> Fetched:
-        """Ask all agents for the rank's mirror. `data` is a JSON list of the nodes that have one."""
-        node, newest = self._config.node, self._announcements.newest
+        """Find the rank's mirrors and stashes. `data` is a JSON list of the nodes that have one."""
+        newest = self._announcements.newest
         request = PeerFetch(what="mirror", rank=fetch.rank, fresh_since=self._announcements.fresh_since)
-        found = [node] if self.answer(request).data is not None else []
-        assigned = None if newest is None else newest.mirrors.get(fetch.rank)
-        peers = {} if newest is None else newest.peers
-        waiting = {
-            asyncio.create_task(self._holds(peers[other], request)): other
-            for other in sorted(peers, key=lambda other: other != assigned)
-            if other != node and peers[other]
-        }
-        started_s = time.monotonic()
-        try:
-            while waiting:
-                patient = assigned is not None and (not found or assigned in waiting.values())
-                until_s = started_s + (PATIENT_LOOKUP_TIMEOUT_S if patient else LOOKUP_TIMEOUT_S)
-                done, _ = await asyncio.wait(
-                    waiting, timeout=max(0.0, until_s - time.monotonic()), return_when=asyncio.FIRST_COMPLETED
-                )
-                if not done:
-                    break
-                found += [waiting[task] for task in done if task.result()]
-                waiting = {task: other for task, other in waiting.items() if task not in done}
-        finally:
-            for task in waiting:
-                task.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
-        return Fetched(request=fetch.request, data=json.dumps(sorted(found)).encode())
+        assignments = () if newest is None else (newest.mirrors, newest.former_mirrors)
+        search = _MirrorSearch(request, {nodes[fetch.rank] for nodes in assignments if fetch.rank in nodes})
+        search.take(self._config.node, self.answer(request))
+        if fetch.replicas:
+            await self._find_shared_stash(search, fetch.replicas)
+        else:
+            await self._queries.find(search)
+        detail = ""
+        if search.unanswered:
+            detail = (
+                f"a mirror or stash of rank {fetch.rank} may have been missed{search.describe_unanswered()}"
+            )
+            self._queries.warn(detail)
+        return Fetched(request=fetch.request, data=json.dumps(sorted(search.found)).encode(), detail=detail)
 
-    async def _holds(self, address: str, request: PeerFetch) -> bool:
-        config = self._config
-        try:
-            async with self._calls:
-                answer = await call(
-                    address,
-                    request,
-                    token=config.token,
-                    node=config.node,
-                    timeout_s=PATIENT_LOOKUP_TIMEOUT_S,
-                    tls=config.peer_client_tls,
-                )
-        except CALL_FAILURES:
-            return False
-        return isinstance(answer, PeerFetched) and answer.data is not None
+    async def _find_shared_stash(self, search: _MirrorSearch, replicas: Sequence[int]) -> None:
+        """Ask a sample of the replicas' nodes, because each node on which a replica has restarted has a stash.
+
+        The sample is spread evenly, since neighbours fail together. It begins after this node, to spread the load.
+        """
+        others = self._queries.others()
+        nodes = sorted(self._announcements.locations.hosts_of(replicas) & others)
+        start = bisect(nodes, self._config.node)
+        count = min(len(nodes), SAMPLED_REPLICA_NODES)
+        sample = {nodes[(start + index * len(nodes) // count) % len(nodes)] for index in range(count)}
+        sample |= search.expected
+        await self._queries.ask(sample, search)
+        if not search.is_successful:  # the alternative is a rollback
+            await self._queries.ask(others - sample, search)
+
+
+class _MirrorSearch(PeerSearch):
+    """The nodes that have a mirror or stash. The controller expects a mirror on the `expected` ones."""
+
+    def __init__(self, request: PeerFetch, expected: set[str]) -> None:
+        super().__init__(request)
+        self.found: list[str] = []
+        self.expected = expected
+
+    @property
+    def is_successful(self) -> bool:
+        return bool(self.found)
+
+    def patience_s(self, extra_s: float) -> float:
+        is_patient = self.expected and (not self.found or self.expected & self.unanswered)
+        return (PATIENT_LOOKUP_TIMEOUT_S if is_patient else LOOKUP_TIMEOUT_S) + extra_s
+
+    def take(self, node: str, answer: PeerFetched) -> None:
+        if answer.data is not None:
+            self.found.append(node)
 
 
 class Referral:

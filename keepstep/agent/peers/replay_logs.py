@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 class _StoredLog:
     data: bytes
     fresh_since: int
-    own: bool  # the rank runs or ran on this node, so the log must be backed up
+    own: bool  # a worker of this node has stored or fetched it
     whole: bool = False
 
 
@@ -162,6 +162,9 @@ class ReplayLogs:
         for rank, stored in list(self._logs.items()):
             version = (peer, hash((stored.data, stored.fresh_since, stored.whole)))
             if not stored.own or sent.get(rank) == version:
+                continue
+            # In time, an idle spare fetches the log of every rank. Those are backed up by their own nodes.
+            if (hosts := self._announcements.locations.hosts_of([rank])) and self._node not in hosts:
                 continue
             message = PeerReplayLog(
                 rank=rank, fresh_since=stored.fresh_since, data=stored.data, whole=stored.whole

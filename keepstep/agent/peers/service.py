@@ -19,6 +19,7 @@ from keepstep.agent.peers.client import probe
 from keepstep.agent.peers.lookup import StateLookup
 from keepstep.agent.peers.mirrors import MirrorService
 from keepstep.agent.peers.probe import probe_backup_node
+from keepstep.agent.peers.queries import PeerQueries
 from keepstep.agent.peers.rank_state import LocalRecords
 from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.peers.server import PeerHandler, PeerListener, Send
@@ -61,12 +62,10 @@ class PeerService:
         self.on_failover_message: Callable[[Any], Any] = _reject
         self.backups = BackupStore(generation_of=announcements.generation_of)
         self.records = LocalRecords(announcements, segment_of, self.backups)
-        self.mirrors = MirrorService(config, announcements, published)
-        client_tls = config.peer_client_tls
-        self.replay_logs = ReplayLogs(config.node, config.token, announcements, client_tls)
-        self._lookup = StateLookup(
-            config.node, config.token, announcements, self.records, self.replay_logs, client_tls
-        )
+        self._queries = PeerQueries(config, announcements)
+        self.mirrors = MirrorService(config, announcements, published, self._queries)
+        self.replay_logs = ReplayLogs(config.node, config.token, announcements, config.peer_client_tls)
+        self._lookup = StateLookup(announcements, self.records, self.replay_logs, self._queries)
         self._listener = PeerListener(
             config.advertise,
             config.token,
@@ -102,6 +101,7 @@ class PeerService:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._queries.close()
         await self.mirrors.close()
 
     def announce(self, announce: Announce) -> None:

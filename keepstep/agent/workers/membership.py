@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from keepstep.agent.workers.locations import StateLocations
 from keepstep.core.actions import Announce, Release, SetProtected, StandBy
 from keepstep.wire.codec import as_json, from_json
 from keepstep.wire.deltas import apply_change
@@ -22,6 +23,7 @@ class AnnouncedMembership:
         # The generation of the last full restart. Segments and state records from before it are obsolete.
         self.fresh_since = 0
         self.protection: SetProtected | None = None  # the controller resends it to a restarted agent
+        self.locations = StateLocations()
         self._standing_by: dict[int, StandBy] = {}
         self._released: set[int] = set()
         self._member_since: dict[int, int] = {}
@@ -49,6 +51,8 @@ class AnnouncedMembership:
         if fresh_since > self.fresh_since:
             self.fresh_since = fresh_since
             self._rank_history.clear()
+            self.locations = StateLocations()
+        self.locations.note(announce)
         for rank, worker in enumerate(generation.ranks):
             self._rank_history.setdefault(rank, {})[worker] = generation.number
         for worker in generation.members:
@@ -163,6 +167,8 @@ class AnnouncedMembership:
         if newest is not None and not isinstance(newest, Announce):
             raise ValueError("the saved generation is not an Announce message")
         self.newest, self.certain = newest, False
+        if newest is not None:
+            self.locations.note(newest)
         self.fresh_since = int(state["fresh_since"])
         self._missed_until = int(state.get("missed_until", -1))
         self._standing_by = {action.worker: action for action in map(from_json, state["standing_by"])}

@@ -70,6 +70,8 @@ def build_announcement(state: JobState, reason: str) -> Announce:
         mirrors_pending=decision_pending(state),
         fresh_since=next((one.number for one in reversed(state.generations) if one.fresh), 0),
         workload=replace(measured, step_s=state.moves.step_timer.step_s or measured.step_s),
+        hosts=state.rank_hosts(),
+        former_mirrors=dict(state.mirrors.former_nodes),
     )
 
 

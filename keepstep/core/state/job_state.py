@@ -57,13 +57,27 @@ class RankIndex:
     _ranks: tuple[int | None, ...] = ()
     _nodes: list[str] = field(default_factory=list)  # by rank; "" if unknown
     _rank_index: Counter[str] = field(default_factory=Counter)
+    _hosts: dict[int, str] = field(default_factory=dict)
 
     def nodes_of(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> set[str]:
         """Return the nodes of the workers in `ranks`."""
+        self._update(ranks, workers)
+        return self._rank_index.keys() - {""}
+
+    def hosts_of(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> Mapping[int, str]:
+        """Return `Announce.hosts` for the workers in `ranks`. Later changes leave the result alone."""
+        self._update(ranks, workers)
+        return self._hosts
+
+    def _update(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> None:
+        if ranks is self._ranks:
+            return
         if len(ranks) != len(self._ranks):  # the world size differs
             self._ranks, self._nodes = (None,) * len(ranks), [""] * len(ranks)
             self._rank_index = Counter({"": len(ranks)})
-        for rank in changed_ranks(self._ranks, ranks):
+            self._hosts = {}
+        changed = changed_ranks(self._ranks, ranks)
+        for rank in changed:
             worker = workers.get(ranks[rank])
             self._rank_index[self._nodes[rank]] -= 1
             if not self._rank_index[self._nodes[rank]]:
@@ -71,7 +85,12 @@ class RankIndex:
             self._nodes[rank] = "" if worker is None else worker.node
             self._rank_index[self._nodes[rank]] += 1
         self._ranks = ranks
-        return self._rank_index.keys() - {""}
+        self._hosts = dict(self._hosts)
+        for rank in {*changed, *(rank + 1 for rank in changed)} - {len(ranks)}:
+            if rank == 0 or self._nodes[rank] != self._nodes[rank - 1]:
+                self._hosts[rank] = self._nodes[rank]
+            else:
+                self._hosts.pop(rank, None)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -336,6 +355,10 @@ class JobState:
             nodes = self._cache.rank_index.nodes_of(newest.ranks, workers)
             self._cache.member_nodes = (key, nodes.union(donor.node for donor in donors if donor is not None))
         return self._cache.member_nodes[1]
+
+    def rank_hosts(self) -> Mapping[int, str]:
+        """Return `Announce.hosts` for the newest generation. A vacant rank keeps its last node."""
+        return self._cache.rank_index.hosts_of(self.generations[-1].ranks, self.members.workers)
 
     def node_of_rank(self, rank: int) -> str:
         """Return the node that runs a rank, or "" if the rank is vacant."""

@@ -35,6 +35,7 @@ class Mirrors:
 
     Attributes:
         uncovered: The ranks in `by_rank` whose last committed step no mirror reaches.
+        former_nodes: Rank -> the node whose copy covers it, if that is not the assigned node.
         unreachable_s: Rank -> since when its worker cannot reach the assigned node.
         reported_s: Rank -> when its worker last reported.
         review: Ranks whose assignment must be checked.
@@ -51,6 +52,7 @@ class Mirrors:
 
     by_rank: dict[int, MirrorState] = field(default_factory=dict)
     uncovered: set[int] = field(default_factory=set)
+    former_nodes: dict[int, str] = field(default_factory=dict)
     unreachable_s: dict[int, float] = field(default_factory=dict)
     reported_s: dict[int, float] = field(default_factory=dict)
     review: set[int] = field(default_factory=set)
@@ -81,6 +83,10 @@ class Mirrors:
         else:
             self.by_rank[rank] = mirror
         (self.uncovered.add if mirror and not mirror.covered_on else self.uncovered.discard)(rank)
+        if mirror is not None and mirror.covered_on not in ("", mirror.node):
+            self.former_nodes[rank] = mirror.covered_on
+        else:
+            self.former_nodes.pop(rank, None)
         if (before.node if before else "") != (mirror.node if mirror else ""):
             self._assigned = None
             self.unreachable_s.pop(rank, None)

@@ -33,7 +33,7 @@ from keepstep.worker.tensors.wrappers import with_wrappers
 if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
 
-FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll may query every agent of the job
+FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll queries other agents
 
 
 def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = False) -> ReplayLog:

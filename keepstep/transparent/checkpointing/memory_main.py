@@ -10,6 +10,7 @@ import os
 import socket
 import sys
 import traceback
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -76,7 +77,9 @@ class AgentMemory:
         self._peers = PeerDirectory(self._identity, None if tls is None else tls.client())
         self._peers.note(announce)
         self._mirrors = MirrorClient(
-            self._peers.dial_mirror, lambda rank: self._fetch("mirror", rank).data, print
+            self._peers.dial_mirror,
+            lambda rank, replicas: self._fetch("mirror", rank, replicas=replicas).data,
+            print,
         )
         self._readers: dict[int, list[MirrorReader]] = {}
 
@@ -161,11 +164,17 @@ class AgentMemory:
 
     def _open(self, rank: int) -> list[MirrorReader]:
         if rank not in self._readers:
-            self._readers[rank] = self._mirrors.lookup(rank, None, near=self._request.node)
+            # The replica sets are not known here, so any rank may have stashed a shard without mirrors.
+            is_shared = rank in self._request.sources.values() and not self._peers.mirror_node(rank)
+            replicas = range(self._world_size if is_shared else 0)
+            self._readers[rank] = self._mirrors.lookup(rank, None, self._request.node, replicas)
         return self._readers[rank]
 
-    def _fetch(self, what: Literal["record", "mirror"], rank: int, lineage: str = "") -> Fetched:
-        framing.send_frame(self._agent, codec.encode(Fetch(request=0, what=what, rank=rank, lineage=lineage)))
+    def _fetch(
+        self, what: Literal["record", "mirror"], rank: int, lineage: str = "", replicas: Sequence[int] = ()
+    ) -> Fetched:
+        request = Fetch(request=0, what=what, rank=rank, lineage=lineage, replicas=tuple(replicas))
+        framing.send_frame(self._agent, codec.encode(request))
         return _receive(self._agent)
 
 

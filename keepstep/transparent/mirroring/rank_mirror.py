@@ -7,7 +7,7 @@ import contextlib
 from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
 from keepstep.transparent.capture import CommitPoint
-from keepstep.transparent.mirroring.sources import restorable
+from keepstep.transparent.mirroring.sources import is_stored, restorable
 from keepstep.transparent.mirroring.stash import stash_rank, stash_shared, stash_tensors
 from keepstep.transparent.tensors import TensorState, zero
 from keepstep.transparent.tensors.division import shard_of
@@ -175,10 +175,8 @@ class TransparentMirror:
             stash_shared(session, self._tensors, rank, generation)
         except MirrorError as error:
             session.log(f"cannot leave the tensors that mirrors omit with the agent of {own}: {error}")
-        for reader in session.mirrors.lookup(rank, None, near=own):
-            with contextlib.closing(reader), contextlib.suppress(MirrorError):
-                if lineage in restorable(reader):
-                    return False
+        if is_stored(session, rank, is_mirrored=bool(node)):
+            return False
         try:
             stash_tensors(session, self._tensors, rank, generation, digest)
         except MirrorError as error:

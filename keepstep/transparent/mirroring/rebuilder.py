@@ -19,7 +19,7 @@ from keepstep.errors import ProtectionError
 from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
-from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
+from keepstep.transparent.mirroring.stash import Stash, replica_ranks, stashed_lineage
 from keepstep.transparent.tensors import TensorState
 from keepstep.worker.mirror.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.rebuild import RebuildError
@@ -59,7 +59,7 @@ class TransparentRebuilder:
     def before_vote(self, *, is_held: bool) -> None:
         """Set the lineages that the vote lists. `is_held` if a replica is alive, so that no stash is needed."""
         if self.result is None or self._lineage is None:
-            self._lookup.before_vote(None if is_held else stash_rank(self._tensors))
+            self._lookup.before_vote(() if is_held else replica_ranks(self._tensors))
         else:
             self._session.machine.mirrored = (self._lineage,)
 

@@ -28,10 +28,15 @@ def restorable(reader: MirrorReader) -> list[Lineage]:
     return [*reachable(reader), *([] if stashed is None else [stashed])]
 
 
-def is_stored(session: Session, rank: int) -> bool:
-    """Return whether a mirror or stash of `rank` reaches this worker's last update."""
+def is_stored(session: Session, rank: int, *, is_mirrored: bool) -> bool:
+    """Return whether a mirror or stash of `rank` reaches this worker's last update.
+
+    A shard without mirrors counts only on this node. Otherwise, all its replicas might have to read from one agent.
+    """
+    mirrors = session.mirrors
+    own = session.identity.node
     found = False
-    for reader in session.mirrors.lookup(rank, None, near=session.identity.node):
+    for reader in mirrors.lookup(rank, None, near=own) if is_mirrored else mirrors.readers([own], rank, None):
         with contextlib.closing(reader), contextlib.suppress(MirrorError):
             found = found or session.machine.lineage in restorable(reader)
     return found

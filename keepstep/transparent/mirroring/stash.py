@@ -33,9 +33,14 @@ _INDEX = f"{_PREFIX}index"  # written last
 _ATTEMPTS = 3  # the script runs on until it needs a collective, and may write a tensor meanwhile
 
 
+def replica_ranks(tensors: TensorState) -> list[int]:
+    """Return the ranks that hold this rank's shard, including itself, or none if they are not known yet."""
+    return [] if tensors.peers.own is None else list(tensors.peers.own["ranks"])
+
+
 def stash_rank(tensors: TensorState) -> int | None:
     """Return the rank under which a shard without mirrors is stashed, so that all its replicas find it."""
-    return None if tensors.peers.own is None else min(tensors.peers.own["ranks"])
+    return min(replica_ranks(tensors), default=None)
 
 
 def stash_tensors(session: Session, tensors: TensorState, rank: int, generation: int, digest: str) -> None:

@@ -12,7 +12,7 @@ import mmap
 import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from keepstep.errors import KeepstepError
@@ -43,14 +43,14 @@ class MirrorClient:
 
     Args:
         dial: Opens an authenticated connection to the mirror listener of a node, optionally at a given address.
-        locate: Returns a JSON list of the nodes that hold a mirror of a rank.
-        log: Receives each reason for a slower path once, on any thread.
+        locate: Returns a JSON list of the nodes that hold a mirror of a rank. It also gets `Fetch.replicas`.
+        log: Receives each reason for a slower path or a failed lookup once, on any thread.
     """
 
     def __init__(
         self,
         dial: Callable[[str, SocketCallback, str | None], socket.socket],
-        locate: Callable[[int], bytes | None],
+        locate: Callable[[int, Sequence[int]], bytes | None],
         log: Callable[[str], None],
     ) -> None:
         self._dial = dial
@@ -86,26 +86,35 @@ class MirrorClient:
 
         return MirrorWriter(node, open_mirror, join, self._warn)
 
-    def lookup(self, rank: int, generation: int | None, near: str = "") -> list[MirrorReader]:
+    def lookup(
+        self, rank: int, generation: int | None, near: str = "", replicas: Sequence[int] = ()
+    ) -> list[MirrorReader]:
         """Return the mirrors of `rank` on all reachable nodes. The caller closes them.
 
         With a `generation` in which this worker runs the rank, earlier writers can no longer change them.
         With `near`, that node comes first and only a few are opened: every node may hold a replica's tensors.
+        With `replicas`, it finds what those ranks have stashed under `rank`.
         """
         try:
-            nodes = json.loads(self._locate(rank) or b"[]")
-        except _FAILURES:
+            nodes = json.loads(self._locate(rank, replicas) or b"[]")
+        except _FAILURES as error:
+            self._warn(f"cannot look up the mirrors of rank {rank}: {error}")
             return []
-        if near:
-            nodes = sorted(nodes, key=lambda node: node != near)[:MAX_NEAR_READERS]
+        if near:  # the following nodes come next, so that not all ranks read from the same one
+            nodes = sorted(nodes, key=lambda node: (node < near, node))[:MAX_NEAR_READERS]
+        return self.readers(nodes, rank, generation)
+
+    def readers(self, nodes: Sequence[str], rank: int, generation: int | None) -> list[MirrorReader]:
+        """Like `lookup`, on the given nodes. A node without a mirror yields a reader without entries."""
         request = MirrorOpen(rank=rank, mode="read", generation=generation)
         readers = []
         for node in nodes:
             connection = BulkConnection()
             try:
                 readers.append(MirrorReader(node, connection, self._open(node, request, connection)[1]))
-            except _FAILURES:
+            except _FAILURES as error:
                 connection.close()
+                self._warn(f"cannot open the mirror of rank {rank} on {node}: {error}")
         return readers
 
     def discard(self, node: str, rank: int, generation: int) -> None:

@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -166,13 +166,21 @@ class AgentClient:
         with self._changed:
             return self._changed.wait_for(lambda: self._exit_acks > before, EXIT_ACK_TIMEOUT_S)
 
-    def fetch(self, what: Any, rank: int, *, lineage: str = "", timeout_s: float = 30.0) -> Fetched:
+    def fetch(
+        self,
+        what: Any,
+        rank: int,
+        *,
+        lineage: str = "",
+        replicas: Sequence[int] = (),
+        timeout_s: float = 30.0,
+    ) -> Fetched:
         """Request a rank's state record or replay log from the agent. Raises ProtectionError on timeout.
 
         Time without an agent does not count towards `timeout_s`. The orphan timeout bounds it.
         """
         number = next(self._requests)
-        fetch_request = Fetch(request=number, what=what, rank=rank, lineage=lineage)
+        fetch_request = Fetch(request=number, what=what, rank=rank, lineage=lineage, replicas=tuple(replicas))
         with self._changed:
             self._pending_fetches[number] = fetch_request
         self.send(fetch_request)

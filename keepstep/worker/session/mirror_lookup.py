@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from keepstep.core.types import Lineage
@@ -38,19 +38,19 @@ class MirrorLookup:
         self._failed: set[tuple[str, Lineage]] = set()
         session.on_abort.append(self.close)
 
-    def before_vote(self, stash_rank: int | None = None) -> None:
+    def before_vote(self, replicas: Sequence[int] = ()) -> None:
         """Set the lineages that the vote lists. Call before `Connected`.
 
         Args:
-            stash_rank: Where to look if this rank has no mirror. All its replicas may read there.
+            replicas: The ranks whose stash to look for if this rank has no mirror. It is stored under the lowest.
         """
         session, rank = self._session, self._session.rank
         self.close()
         if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
             self._look_up(rank)
             mirrored = tuple(self._found)
-        elif session.machine.needs_mirror and stash_rank is not None:
-            self._look_up(stash_rank, is_shared=True)
+        elif session.machine.needs_mirror and replicas:
+            self._look_up(min(replicas), replicas)
             mirrored = tuple(self._found)
         else:
             mirrored = self.earlier_steps()
@@ -100,12 +100,12 @@ class MirrorLookup:
         for reader in readers:
             reader.close()
 
-    def _look_up(self, rank: int, *, is_shared: bool = False) -> None:
+    def _look_up(self, rank: int, replicas: Sequence[int] = ()) -> None:
         session = self._session
         is_writer = self._assignment is not None and bool(self._assignment.node)  # must not fence itself
-        generation = None if is_writer or is_shared else session.generation_number
+        generation = None if is_writer or replicas else session.generation_number
         self._readers = session.mirrors.lookup(
-            rank, generation, near=session.identity.node if is_shared else ""
+            rank, generation, near=session.identity.node if replicas else "", replicas=replicas
         )
         found: dict[Lineage, MirrorReader] = {}
         for reader in self._readers:

@@ -140,7 +140,9 @@ class Session:
             self.link.send,
         )
         self.mirrors = MirrorClient(
-            self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data, self.log
+            self.directory.dial_mirror,
+            lambda rank, replicas: self.link.fetch("mirror", rank, replicas=replicas).data,
+            self.log,
         )
         self.groups = self._make_groups()
         self.groups.on_failure = self._on_collective_failure

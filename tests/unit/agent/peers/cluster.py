@@ -59,9 +59,11 @@ class Node:
         )
         return segment
 
-    async def fetch(self, worker: int, what: Any, rank: int, lineage: str = "") -> Fetched:
+    async def fetch(self, worker: int, what: Any, rank: int, lineage: str = "", **fields: Any) -> Fetched:
         answer: asyncio.Future[Fetched] = asyncio.get_running_loop().create_future()
-        self.peers.fetch(worker, Fetch(request=1, what=what, rank=rank, lineage=lineage), answer.set_result)
+        self.peers.fetch(
+            worker, Fetch(request=1, what=what, rank=rank, lineage=lineage, **fields), answer.set_result
+        )
         return await asyncio.wait_for(answer, 10)
 
 
@@ -80,7 +82,9 @@ class Cluster(dict[str, Node]):
         names = [name for name in self if name != lost]
         keepers = fields.pop("keepers", dict(zip(names, names[1:] + names[:1], strict=True)))
         peers = {name: self[name].peers.address for name in self} | fields.pop("peers", {})
-        more = {name: fields.pop(name, {}) for name in ("second_keepers", "mirrors")}
+        more = {
+            name: fields.pop(name, {}) for name in ("second_keepers", "mirrors", "hosts", "former_mirrors")
+        }
         more["fresh_since"] = fields.pop("fresh_since", 0)
         generation = Generation(number=number, ranks=ranks, **fields)
         for name in names:

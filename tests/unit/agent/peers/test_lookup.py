@@ -141,19 +141,3 @@ def test_node_that_joined_after_a_full_restart_serves_its_records(tmp_path: Path
         assert (await nodes["a"].fetch(7, "record", 1, A)).data == b"state"
 
     run(tmp_path, scenario)
-
-
-@pytest.mark.parametrize(("holder", "expected_calls"), [("a", 1), ("b", 3)])
-def test_large_job_first_asks_the_stores_node_for_the_log_of_rank_0(tmp_path, holder, expected_calls):
-    async def scenario(nodes: Cluster) -> None:
-        nodes.announce(0, 0, 1, store="a", keepers={})
-        nodes[holder].peers.replay_logs.keep(0, b"log")
-        with (
-            patch.object(lookup, "MAX_ASKED_AT_ONCE", 1),
-            patch.object(lookup, "call", wraps=lookup.call) as call,
-        ):
-            for _ in range(2):  # the second request is answered from this node's copy
-                assert (await nodes["c"].fetch(2, "journal", 0)).data == b"log"
-        assert call.call_count == expected_calls
-
-    run(tmp_path, scenario)

@@ -18,9 +18,7 @@ WAIT_S = 30.0
 async def write(nodes, node, worker, generation=0):
     directory = PeerDirectory(SimpleNamespace(node="a", worker=worker, token=TOKEN))
     directory.note(nodes["a"].membership.newest)
-    writer = MirrorClient(directory.dial_mirror, lambda rank: None, print).writer(
-        node, 1, generation, 1 << 20
-    )
+    writer = MirrorClient(directory.dial_mirror, lambda *_: None, print).writer(node, 1, generation, 1 << 20)
     await asyncio.to_thread(writer.wait, writer.put("base", [b"state"], step=5), WAIT_S)
     return writer
 

@@ -198,7 +198,7 @@ def test_lost_and_silent_nodes_fail_the_writer(nodes, write, monkeypatch):
     monkeypatch.setattr(client_module, "STALL_TIMEOUT_S", 0.05)
     near, far = socket.socketpair()
     with far:
-        writer = MirrorClient(lambda node, on_socket, rail: on_socket(near), lambda rank: None, print).writer(
+        writer = MirrorClient(lambda node, on_socket, rail: on_socket(near), lambda *_: None, print).writer(
             "a", 1, 0, 0
         )
         assert not writer.wait(0, WAIT_S) and writer.reason == "no response for 0.05 s"
