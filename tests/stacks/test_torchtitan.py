@@ -26,7 +26,7 @@ LLAMA = "--model.name llama3"
 EXPERTS = "--model.name qwen3 --parallelism.expert_parallel_degree 2"
 
 
-def inputs():
+def inputs(ranks=2):
     """Return a tokenizer, and texts that last for about 16 steps."""
     words, generator = [f"w{number}" for number in range(60)], random.Random(0)
     vocabulary = {word: index for index, word in enumerate(["<s>", "</s>", *words])}
@@ -36,7 +36,7 @@ def inputs():
             "pre_tokenizer": {"type": "Whitespace"},
         },
         "tokenizer/tokenizer_config.json": {"bos_token": "<s>", "eos_token": "</s>"},
-        "texts/train.json": [{"text": " ".join(generator.choices(words, k=25))} for _ in range(40)],
+        "texts/train.json": [{"text": " ".join(generator.choices(words, k=25))} for _ in range(20 * ranks)],
     }
     return {name: json.dumps(content).encode() for name, content in files.items()}
 
