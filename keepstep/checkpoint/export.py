@@ -7,24 +7,28 @@ value is exported under `rank_N`.
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import operator
+import pickle
+import struct
+import uuid
+from array import array
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch.distributed.checkpoint import FileSystemWriter
-from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
-from torch.distributed.checkpoint.filesystem import _StorageInfo
+from torch.distributed.checkpoint.filesystem import CURRENT_DCP_VERSION, _StorageInfo
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
+    Metadata,
     MetadataIndex,
     StorageMeta,
     TensorProperties,
+    TensorStorageMetadata,
 )
-from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
-from torch.distributed.checkpoint.storage import WriteResult
 
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.data_files import Range
@@ -33,6 +37,11 @@ from keepstep.checkpoint.pieces import KeyPath
 Shape = tuple[int, ...]
 
 NOTES = "export"  # the key of `ExportNotes` in a part's `info`
+# Up to here the metadata names only PyTorch's own classes, as a restricted unpickler may require.
+MAX_PICKLED_CHUNKS = 100_000
+_PACKED_CHUNK = struct.Struct(
+    "III"
+)  # the numbers of its shape and its file, and its item; the digest follows
 
 
 @dataclass
@@ -60,7 +69,7 @@ class ExportNotes:
 
 class _Chunk(NamedTuple):
     shape: Shape
-    digest: str
+    digest: bytes
     file: str
     item: int
 
@@ -73,30 +82,92 @@ class _Whole(NamedTuple):
     size: Shape
 
 
-class _MetadataWriter(FileSystemWriter):
-    def storage_meta(self) -> StorageMeta:
-        """Omit the path: checkpoints are moved, and Python before 3.13 cannot unpickle a newer one's `Path`."""
-        return StorageMeta(save_id=self.save_id)
+class _CallOnLoad:
+    """Unpickles as the result of a call."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._call = (function, arguments)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+class _StorageColumns:
+    """Where each chunk is stored. PyTorch's objects for that take kilobytes per chunk to build and pickle."""
+
+    def __init__(self) -> None:
+        self._names: list[str] = []
+        self._offsets: list[Shape] = []
+        self._indices = array("I")
+        self._files: list[str] = []
+        self._starts = array("Q")
+        self._lengths = array("Q")
+
+    def add(self, name: str, offsets: Shape, index: int, file: str, byte_range: Range) -> None:
+        start, length = byte_range
+        self._names.append(name)
+        self._offsets.append(offsets)
+        self._indices.append(index)
+        self._files.append(file)
+        self._starts.append(start)
+        self._lengths.append(length)
+
+    def storage_data(self) -> object:
+        """Return what unpickles as `Metadata.storage_data`. For a large job, only the reader builds the objects."""
+        call: Any = _CallOnLoad if len(self._names) > MAX_PICKLED_CHUNKS else operator.call
+        keys = call(map, MetadataIndex, self._names, self._offsets, self._indices)
+        values = call(map, _StorageInfo, self._files, self._starts, self._lengths)
+        return call(dict, call(zip, keys, values))
 
 
 class Export:
-    """Collects the ranks' index entries, in the order of the ranks, and writes the metadata."""
+    """Collects the ranks' index entries, in the order of the ranks, and writes the metadata.
+
+    A training process does that for millions of chunks, so they are packed and share their equal values.
+    """
 
     def __init__(self) -> None:
-        self._tensors: dict[KeyPath, dict[_Whole, dict[Shape, _Chunk]]] = {}
+        self._tensors: dict[KeyPath, dict[_Whole, dict[Shape, bytes]]] = {}
+        self._unsharded: set[tuple[KeyPath, str]] = set()  # with their digests
+        self._values: list[Any] = []  # shapes, offsets and file names
+        self._numbers: dict[Shape | str, int] = {}  # their positions in that list
 
     def add(self, rank: int, entries: Iterable[Mapping[str, Any]]) -> None:
         """Add the tensors of one rank."""
         for entry in entries:
-            shape = tuple(entry["shape"])
-            position = entry["position"] or {"mesh": rank, "size": shape, "offsets": (0,) * len(shape)}
-            whole = _Whole(position["mesh"], entry["dtype"], tuple(position["size"]))
-            if math.prod(whole.size) and not math.prod(shape):
-                continue  # an uneven split left nothing for this rank
-            chunk = _Chunk(shape, entry["digest"], entry["file"], entry["item"])
-            for path in entry["paths"]:
-                chunks = self._tensors.setdefault(tuple(path), {}).setdefault(whole, {})
-                chunks.setdefault(tuple(position["offsets"]), chunk)
+            for path in map(tuple, entry["paths"]):
+                if not entry["position"]:
+                    if (path, entry["digest"]) in self._unsharded:
+                        continue  # a lower rank has the same value
+                    self._unsharded.add((path, entry["digest"]))
+                self._add_chunk(rank, path, entry)
+
+    def _add_chunk(self, rank: int, path: KeyPath, entry: Mapping[str, Any]) -> None:
+        shape = tuple(entry["shape"])
+        position = entry["position"] or {"mesh": rank, "size": shape, "offsets": (0,) * len(shape)}
+        whole = _Whole(position["mesh"], entry["dtype"], tuple(position["size"]))
+        if 0 in shape and 0 not in whole.size:
+            return  # an uneven split left nothing for this rank
+        chunks = self._tensors.setdefault(path, {}).setdefault(whole, {})
+        offsets = self._values[self._number(tuple(position["offsets"]))]
+        if offsets not in chunks:
+            numbers = _PACKED_CHUNK.pack(self._number(shape), self._number(entry["file"]), entry["item"])
+            chunks[offsets] = numbers + entry["digest"].encode()
+
+    def _number(self, value: Shape | str) -> int:
+        number = self._numbers.setdefault(value, len(self._values))
+        if number == len(self._values):
+            self._values.append(value)
+        return number
+
+    def _unpack(self, packed: Mapping[Shape, bytes]) -> dict[Shape, _Chunk]:
+        chunks = {}
+        for offsets, data in packed.items():
+            shape, file, item = _PACKED_CHUNK.unpack_from(data)
+            chunks[offsets] = _Chunk(
+                self._values[shape], data[_PACKED_CHUNK.size :], self._values[file], item
+            )
+        return chunks
 
     @property
     def paths(self) -> Collection[KeyPath]:
@@ -107,23 +178,27 @@ class Export:
         return {
             path
             for path, versions in self._tensors.items()
-            if not all(_covers(chunks, whole) for whole, chunks in versions.items())
+            if not all(_covers(self._unpack(packed), whole) for whole, packed in versions.items())
         }
 
     def named(self) -> Iterator[tuple[KeyPath, _Whole, dict[Shape, _Chunk]]]:
         """Yield each distinct complete tensor with its name, and its chunks by offset."""
         for path, versions in self._tensors.items():
-            seen: set[frozenset[tuple[Shape, str]]] = set()
-            for whole, chunks in sorted(versions.items(), key=lambda version: version[0]):
+            seen: set[frozenset[tuple[Shape, bytes]]] = set()
+            first = min(versions)
+            for whole in sorted(versions):
+                chunks = self._unpack(versions[whole])
                 content = frozenset((offsets, chunk.digest) for offsets, chunk in chunks.items())
                 # PyTorch would leave a gap uninitialized, but reports a missing name.
                 if _covers(chunks, whole) and content not in seen:
-                    yield (path if whole == min(versions) else (f"rank_{whole.owner}", *path)), whole, chunks
+                    yield (path if whole == first else (f"rank_{whole.owner}", *path)), whole, chunks
                     seen.add(content)
 
     def write(self, path: Path, ranges: Mapping[str, Sequence[Range]]) -> None:
         """Write the metadata file durably. `ranges` locates the tensors in each data file."""
-        items, results = [], []
+        tensors: dict[str, Any] = {}
+        columns = _StorageColumns()
+        box_of = functools.cache(_box)  # most tensors are split alike
         paths: dict[str, KeyPath] = {}
         for key_path, whole, chunks in self.named():
             name = ".".join(key_path)
@@ -131,17 +206,23 @@ class Export:
                 continue
             paths[name] = key_path
             properties = TensorProperties(dtype=getattr(torch, whole.dtype))
-            for offsets, chunk in chunks.items():
-                index = MetadataIndex(name, offsets)
-                box = ChunkStorageMetadata(torch.Size(offsets), torch.Size(chunk.shape))
-                data = TensorWriteData(chunk=box, properties=properties, size=torch.Size(whole.size))
-                items.append(WriteItem(index=index, type=WriteItemType.SHARD, tensor_data=data))
-                offset, length = ranges[chunk.file][chunk.item]
-                results.append(WriteResult(index, length, _StorageInfo(chunk.file, offset, length)))
-        _, metadata = create_default_global_save_plan([SavePlan(items)])
-        metadata.planner_data = paths
-        _MetadataWriter(path, sync_files=False).finish(metadata, [results])
-        layout.sync(path / layout.DCP_METADATA)  # before 2.14, PyTorch syncs it without flushing its buffer
+            boxes = [box_of(offsets, chunk.shape) for offsets, chunk in chunks.items()]
+            tensors[name] = TensorStorageMetadata(properties, torch.Size(whole.size), boxes)
+            for index, (offsets, chunk) in enumerate(chunks.items()):
+                columns.add(name, offsets, index, chunk.file, ranges[chunk.file][chunk.item])
+        metadata = Metadata(
+            state_dict_metadata=tensors,
+            planner_data=paths,
+            storage_data=columns.storage_data(),
+            # It has no path: checkpoints are moved, and Python before 3.13 cannot unpickle a newer one's `Path`.
+            storage_meta=StorageMeta(save_id=str(uuid.uuid4())),
+            version=CURRENT_DCP_VERSION,
+        )
+        layout.write_atomically(path / layout.DCP_METADATA, pickle.dumps(metadata))
+
+
+def _box(offsets: Shape, shape: Shape) -> ChunkStorageMetadata:
+    return ChunkStorageMetadata(torch.Size(offsets), torch.Size(shape))
 
 
 def _covers(chunks: Mapping[Shape, _Chunk], whole: _Whole) -> bool:

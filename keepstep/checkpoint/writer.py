@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import json
 import os
@@ -44,6 +45,8 @@ def complete_if_last(path: Path, world_size: int) -> None:
     shared: dict[str, Any] = {}
     files: dict[str, FileSum] = {}
     ranges: dict[str, list[Range]] = {}
+    # The files of different shards have mostly the same ranges, and there are millions in all.
+    shared_range = functools.cache(lambda start, length: (start, length))
     needed: set[str] = set()
     any_has_nan = False
     for rank in range(world_size):
@@ -55,7 +58,7 @@ def complete_if_last(path: Path, world_size: int) -> None:
         files[layout.index_file(rank)] = _sum_of(data)
         for name, written in index["written"].items():
             files[name] = FileSum(written["bytes"], written["sha256"])
-            ranges[name] = written.get("ranges", [])
+            ranges[name] = [shared_range(*byte_range) for byte_range in written.get("ranges", [])]
         needed.update(entry["file"] for entry in index["tensors"].values())
         any_has_nan |= index["has_nan"]
         export.add(rank, index["tensors"].values())
