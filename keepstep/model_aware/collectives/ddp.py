@@ -25,6 +25,7 @@ from keepstep.model_aware.collectives.process_group import ElasticGroup, byte_co
 from keepstep.model_aware.collectives.work import Operation
 from keepstep.wire.flight_recorder import CODES
 from keepstep.worker.groups.buckets import BucketGroup, BucketLayout
+from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.tensors.wrappers import find_wrappers, ordinal_of
 
 _ALLREDUCE = CODES["allreduce"]
@@ -92,12 +93,12 @@ def install_bucket_groups(modules: Iterable[nn.Module]) -> None:
             wrapper.reducer._update_process_group(_groups[wrapper])
 
 
-def publish_layouts(store: dist.Store) -> None:
+def publish_layouts(store: AgentStore) -> None:
     """Publish the known layouts, which are equal on all members, before the rendezvous. Store errors
     propagate.
     """
     for key, layout in known_layouts().items():
-        store.set(key, json.dumps(layout))
+        store.set_once(key, json.dumps(layout).encode())
 
 
 def adopt_layouts(store: dist.Store) -> None:

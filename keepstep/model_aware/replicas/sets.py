@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import json
+import zlib
 
 from keepstep.core.replicas.comparison import ReplicaKind, ReplicaSet, Table, decode_all, derive_sets, encode
-from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.groups.store import DEFAULT_TIMEOUT_S, AgentStore
 
 _SETS = "replicas/sets"
+_DIGESTS = "replicas/digest/"
+_DERIVE_S_PER_RANK = 0.25  # if all tables differ, one rank compares each tensor of each rank
 # Trained state that differs between ranks (experts) is mirrored above this share of all trained state. A record
 # is inexact if the rank dies during its update, but a mirror also holds everything that has a replica.
 _MIRRORED_SHARE = {"off": 1.0, "auto": 1 / 8, "mirror": 0.0}
@@ -30,7 +34,10 @@ class ReplicaSets:
     @staticmethod
     def contribute(store: AgentStore, rank: int, shard: str, table: Table) -> None:
         """Publish this rank's checksums. The next commit barrier makes them visible to all ranks."""
-        store.set(f"replicas/table/{rank}", shard.encode() + b" " + encode(table))
+        data = encode(table)
+        digest = hashlib.blake2b(data, digest_size=16).hexdigest()
+        store.set_once(_table_key(digest), data)
+        store.set(f"{_DIGESTS}{rank}", f"{shard} {digest}")
 
     def derive(self, store: AgentStore, world_size: int, per_rank_bytes: int, redundancy: str) -> None:
         """Learn the sets, one step after `contribute`. The first rank to arrive computes them for all."""
@@ -39,35 +46,43 @@ class ReplicaSets:
             try:
                 encoded = _derive(store, world_size, per_rank_bytes, _MIRRORED_SHARE[redundancy])
             finally:
-                store.set(_SETS, encoded)
-        self.encoded = store.get(_SETS)
+                store.set(_SETS, zlib.compress(encoded))
+        timeout_s = DEFAULT_TIMEOUT_S + world_size * _DERIVE_S_PER_RANK
+        self.encoded = zlib.decompress(store.get_within(_SETS, timeout_s))
 
     def publish(self, store: AgentStore) -> None:
         """Publish the sets to a new generation, before its rendezvous."""
         if self.encoded:
-            store.set(_SETS, self.encoded)
+            store.set_once(_SETS, zlib.compress(self.encoded))
 
     def adopt(self, store: AgentStore) -> None:
         """Read the sets that the survivors published, after the rendezvous."""
         if store.check([_SETS]):
-            self.encoded = store.get(_SETS)
+            self.encoded = zlib.decompress(store.get(_SETS))
+
+
+def _table_key(digest: str) -> str:
+    return f"replicas/table/{digest}"
 
 
 def _derive(store: AgentStore, world_size: int, per_rank_bytes: int, mirrored_share: float) -> bytes:
-    shards: dict[bytes, dict[int, bytes]] = {}
-    for rank in range(world_size):
-        shard, _, table = store.get_within(f"replicas/table/{rank}", 0).partition(b" ")
-        shards.setdefault(shard, {})[rank] = table
+    shards: dict[str, dict[int, str]] = {}  # the key of each rank's table
+    for rank, contribution in enumerate(store.gather(_DIGESTS, world_size, 0)):
+        shard, _, digest = contribution.decode().partition(" ")
+        shards.setdefault(shard, {})[rank] = _table_key(digest)
     sets: list[ReplicaSet] = []
-    for tables in shards.values():
-        if len(tables) == 1:
-            sets.append(ReplicaSet(tuple(tables)))
-        elif len(set(tables.values())) > 1:
-            decoded = decode_all(tables)
+    for keys in shards.values():
+        if len(keys) == 1:
+            sets.append(ReplicaSet(tuple(keys)))
+        elif len(distinct := set(keys.values())) > 1:
+            tables = {key: store.get_within(key, 0) for key in distinct}
+            decoded = decode_all({rank: tables[key] for rank, key in keys.items()})
             found = derive_sets(decoded, per_rank_bytes)
             if any(_trained_share(decoded[one.ranks[0]], one.per_rank) > mirrored_share for one in found):
                 found = derive_sets(decoded, 0)
             sets += found
+    store.delete_gathered(_DIGESTS, world_size)
+    store.delete_set_once({key for keys in shards.values() for key in keys.values()})
     rows = [dataclasses.astuple(dataclasses.replace(one, split_by=one.split_by[:3])) for one in sets]
     return json.dumps(rows).encode() if rows else b""
 

@@ -10,7 +10,7 @@ import contextlib
 import itertools
 import socket
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 
 import torch.distributed as dist
@@ -181,6 +181,10 @@ class AgentStore(dist.Store):
         """Set a value that many ranks have. Only the first caller sends it, so it is visible after a barrier."""
         if self.add(f"{key}/writers", 1) == 1:
             self.set(key, value)
+
+    def delete_set_once(self, keys: Iterable[str]) -> None:
+        """Delete keys of `set_once`, with their counts of writers."""
+        self._request("delete", [name for key in keys for name in (key, f"{key}/writers")])
 
     def delete_gathered(self, prefix: str, count: int) -> None:
         """Delete the keys of a `gather`, complete or not, and the batch that the agent has made of them."""
