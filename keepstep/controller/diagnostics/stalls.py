@@ -33,6 +33,7 @@ from keepstep.core.events import (
     RanksStalled,
     ScriptFailed,
 )
+from keepstep.core.job.protection.protection_status import NO_COPY
 from keepstep.core.job.step_mismatch import diagnose_deadlock
 from keepstep.core.state.incident import STALL
 from keepstep.core.state.launch import TRANSPARENT
@@ -245,7 +246,7 @@ class StallDetector:
         job = self._snapshot()
         # A failure report would force a pending switch in the middle of the step.
         is_switching = any(move["stage"] == "switching" for move in job["moves"])
-        return job["state"] == "running" and job["protection"]["on"] and not is_switching
+        return _can_recover(job) and not is_switching
 
     async def _check_retry(self, positions: _Positions) -> None:
         """Reconnect the ranks if a collective is stuck although all its members have entered it."""
@@ -331,7 +332,7 @@ class StallDetector:
         if any(stack.is_in_commit_point for stack in stacks.values()):
             return
         absent = [rank for rank in finding.ranks if rank not in stacks or not stacks[rank].is_blocked]
-        if finding.kind == "outsider" and absent and job["state"] == "running" and job["protection"]["on"]:
+        if finding.kind == "outsider" and absent and _can_recover(job):
             answers = await self._ask("suspect-inactive", {"ranks": absent}, OBSERVATION_TIMEOUT_S)
             # A node that does not answer may be lost, and its ranks are then replaced too.
             if any(answer.get("suspected", True) for answer in answers.values()):
@@ -399,3 +400,9 @@ class StallDetector:
                 about: dict[str, Any] = {"workers": workers}
                 await self._ask_all([node], "waited-for", about, ANSWER_TIMEOUT_S)
         return finding.text
+
+
+def _can_recover(job: Mapping[str, Any]) -> bool:
+    """Return whether a stall may start a recovery. Ranks that retry their step need no copy of their state."""
+    protection = job["protection"]
+    return job["state"] == "running" and (protection["on"] or protection["reason"] == NO_COPY)

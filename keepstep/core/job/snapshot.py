@@ -8,7 +8,7 @@ from typing import Any
 
 from keepstep.core.job.checkpoint_rules import checkpoint_status
 from keepstep.core.job.protection.backups import ranks_without_backup
-from keepstep.core.job.protection.self_checks import protection
+from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
@@ -50,7 +50,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
     """
     newest = None if state.lifecycle.restarting else state.newest
     members = state.members
-    protection_status = protection(state)
+    protection_status = reported_protection(state)
     rank_workers = newest.ranks if newest else ()
     few = most is None or len(rank_workers) <= most
     shown = range(len(rank_workers)) if few else _notable_ranks(state, rank_workers, most or 0)

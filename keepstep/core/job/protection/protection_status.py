@@ -7,7 +7,11 @@ from collections import Counter
 from keepstep.core.actions import SetProtected
 from keepstep.core.job.protection.mirrors import decision_pending
 from keepstep.core.job.protection.restart_budget import may_start_worker
+from keepstep.core.job.protection.self_checks import Protection, protection
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
+
+NO_COPY = "the state has no replica on another rank, and no mirror covers it (see `keepstep replicas`)"
 
 
 def publish_protection(state: JobState) -> None:
@@ -55,6 +59,21 @@ def every_shard_has_copy(state: JobState, *, complete: bool) -> bool:
         len(mirrors.assigned()) == len(mirrors.by_rank)
         or protection.unreplicated <= mirrors.assigned().keys()
     )
+
+
+def reported_protection(state: JobState) -> Protection:
+    """Return the status that users see, which is on only while every shard has a copy.
+
+    A transparent rank checks its own copies. A model-aware one does not, and leaves a failure to the vote.
+    """
+    status = protection(state)
+    if not status.on or state.transparent or state.phase is not JobPhase.RUNNING:
+        return status
+    if every_shard_has_copy(state, complete=True):
+        return status
+    covered = state.mirrors.assigned().keys() - state.mirrors.uncovered
+    ranks = sorted(rank for rank in state.protection.unreplicated or () if rank not in covered)
+    return Protection(on=False, reason=NO_COPY, ranks=tuple(ranks), tries_recovery=True)
 
 
 def can_get_replacement(state: JobState) -> bool:

@@ -48,3 +48,12 @@ def test_no_recovery_starts_after_the_script_turned_protection_off(failure: str)
     [incident] = job.persisted("incident_closed")
     assert incident["resolution"] == "unprotected" and incident["steps_lost"] >= 40
     assert of(EndJob, job.past)[0].exit_code and len(job.persisted("generation")) == 1
+
+
+def test_status_names_the_ranks_without_a_copy() -> None:
+    job = training(redundancy="off")
+    for rank, shard in enumerate("aab"):
+        job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest="d"))
+    status = job.machine.snapshot()["protection"]
+    assert (status["on"], status["ranks"]) == (False, [2])
+    assert "no replica" in status["reason"]
