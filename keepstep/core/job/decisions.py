@@ -67,6 +67,9 @@ from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED
 
 MAX_LISTED_NODES = 3
+# Choosing workers looks at every vacant rank. With many, that is done at intervals, not as each worker reports.
+MANY_VACANT_RANKS = 64
+VACANCY_CHECK_S = 0.1
 
 
 def advance(state: JobState, now_s: float) -> None:
@@ -234,6 +237,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     try_other_nodes(state, vacant)
     chosen = _choose_workers(state, vacant, now_s)
     if chosen is None:
+        if len(vacant) > MANY_VACANT_RANKS and state.phase is JobPhase.RUNNING:
+            state.recovery.gather_until_s = now_s + VACANCY_CHECK_S
         return
     leaving = frozenset(gone)
     store = store_node(

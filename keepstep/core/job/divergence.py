@@ -46,8 +46,10 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
         case RecoveryAssumed():
             # The generation does not matter: a later failure in the same incident does not undo the restore.
             if state.incident and event.generation in state.incident.generations:
-                state.incident.record_assumptions(event, state.member_ranks[event.worker])
-                state.persist("incident_phase", state.incident.body())
+                # All ranks may report the same, and the incident's body lists them all.
+                is_new = state.incident.record_assumptions(event, state.member_ranks[event.worker])
+                if is_new:
+                    state.persist("incident_phase", state.incident.body())
         case RecoveryInexact():
             incident, reason = state.incident, f"rank {state.rank_of(event.worker)}: {event.reason}"
             if (

@@ -50,6 +50,9 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 _restore_note(state, body, clock_shift_s)
                 if body.get("about") in ("node", "node_lost"):
                     lost[str(body["node"])] = body["about"] == "node_lost"
+                if body.get("about") == "restarted_in_place" and open_incident is not None:
+                    restarted = [*open_incident.get("restarted_in_place", ()), int(body["rank"])]
+                    open_incident = {**open_incident, "restarted_in_place": restarted}
                 if body.get("about") == "restart":
                     state.restarts.note(0, float(body["at_s"]) + clock_shift_s)
                     state.restarts.counted = int(body.get("counted", state.restarts.counted))

@@ -19,6 +19,8 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
 MAX_REASON_CHARS = 2000
+# An incident's body lists all ranks that restart, so it is not written again for each of thousands.
+MAX_RESTARTS_WITH_BODY = 16
 
 
 def can_restore(state: JobState, workers: Collection[int]) -> bool:
@@ -74,7 +76,10 @@ def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) 
     # The death that caused this may be reported later, and then becomes the incident's cause.
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     incident.restarted_in_place.append(rank)
-    state.persist("incident_phase", incident.body())
+    if len(incident.restarted_in_place) <= MAX_RESTARTS_WITH_BODY:
+        state.persist("incident_phase", incident.body())
+    else:
+        state.persist("note", {"about": "restarted_in_place", "rank": rank})
     if state.recovery.gather_until_s is None:
         state.recovery.gather_until_s = now_s + state.config.gather_s
     count = incident.restarted_in_place.count(rank)

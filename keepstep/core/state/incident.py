@@ -108,6 +108,7 @@ CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback l
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
+MAX_UNVERIFIED_CHARS = 4000
 MAX_ASSUMED = 256  # variables in `assumed_constant`
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
@@ -255,13 +256,14 @@ class Incident:
             )
         self.bit_exact = self.bit_exact and event.bit_exact
 
-    def record_assumptions(self, event: RecoveryAssumed, rank: int) -> None:
-        """Record what the snapshot of `rank` has taken on trust."""
+    def record_assumptions(self, event: RecoveryAssumed, rank: int) -> bool:
+        """Record what the snapshot of `rank` has taken on trust. Returns whether that has changed the incident."""
+        before = (self.assumed_constant, self.unverified)
         self.assumed_constant = list(dict.fromkeys((*self.assumed_constant, *event.constant)))[:MAX_ASSUMED]
-        if event.unverified and event.unverified not in self.unverified:
-            self.unverified = "; ".join(filter(None, (f"rank {rank}: {event.unverified}", self.unverified)))[
-                :4000
-            ]
+        if event.unverified not in self.unverified and len(self.unverified) < MAX_UNVERIFIED_CHARS:
+            reasons = filter(None, (f"rank {rank}: {event.unverified}", self.unverified))
+            self.unverified = "; ".join(reasons)[:MAX_UNVERIFIED_CHARS]
+        return (self.assumed_constant, self.unverified) != before
 
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""

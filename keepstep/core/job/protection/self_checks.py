@@ -8,8 +8,9 @@ whole job is unprotected.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.job.protection.replica_rules import fingerprint_seen
@@ -28,6 +29,7 @@ _CONSEQUENCES = {
     LOOP: "a failure would restart the script",
     SCRIPT: "a failure would end the job",
 }
+MAX_LOGGED_PASSES = 16  # while more ranks are unprotected, a check that passes is only written to the ledger
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +72,13 @@ def protection(state: JobState) -> Protection:
     first = min(failing)
     more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
     return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+
+
+def unprotected_members(state: JobState) -> Iterator[int]:
+    """Yield the members whose failed checks rule out their recovery. Unlike `protection`, this can stop early."""
+    for worker, failing in state.protection.self_checks.items():
+        if worker in state.member_ranks and _fatal_reasons(failing):
+            yield worker
 
 
 def _fatal_reasons(failing: Mapping[str, str]) -> list[str]:
@@ -155,7 +164,11 @@ def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
     failing = state.protection.self_checks.get(event.worker, {})
     if failing.pop(event.check, None) is None:
         return
+    if not failing:
+        del state.protection.self_checks[event.worker]  # the table is scanned after every event
     _note(state, event.worker, event.check, "")
+    if next(islice(unprotected_members(state), MAX_LOGGED_PASSES, None), None) is not None:
+        return
     if event.check == LOOP and why_check_fails(state, LOOP):
         return  # logged once, when the last rank has entered the loop
     still = protection(state)

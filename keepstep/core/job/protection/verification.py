@@ -18,7 +18,7 @@ from typing import Any
 from keepstep.core.actions import StartDrill
 from keepstep.core.drill_budget import CACHE_DRILL_STALL_S, MAX_STALL_S, PERIODIC_PART
 from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged
-from keepstep.core.job.protection.self_checks import protection
+from keepstep.core.job.protection.self_checks import protection, unprotected_members
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.verification import (
@@ -423,6 +423,7 @@ def _may_drill(state: JobState) -> bool:
         and state.incident is None
         and not state.moves.by_rank
         and bool(state.spares())
+        and next(unprotected_members(state), None) is None
         and ((status := protection(state)).on or status.tries_recovery)
     )
 
