@@ -196,8 +196,8 @@ class ResizedPart:
             if self._rank < self._saved_ranks:
                 store.set(f"resize/setup/{self._rank}", json.dumps(setups[self._rank]).encode())
             else:
-                for rank in range(self._saved_ranks):
-                    setups[rank] = json.loads(store.get_within(f"resize/setup/{rank}", timeout_s))
+                gathered = store.gather("resize/setup/", self._saved_ranks, timeout_s)
+                setups.update(enumerate(map(json.loads, gathered)))
         except (ProtectionError, TimeoutError) as error:
             self._session.terminate(f"cannot compare the ranks' setups: {error}", status=EXIT_PEER_LOST)
         return setups

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,6 +18,7 @@ from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.timeouts import timeout_s
 
 SIGNATURES_PER_KEY = 50_000  # a value in the store has a size limit
+_MAX_GROUP_KEY_CHARS = 64  # in a report
 
 
 def was_received(plan: ReplayPlan, entry: LoggedCollective) -> bool:
@@ -104,8 +106,8 @@ def agree(
             "batched": sorted(batched),
         }
     limit_s = timeout_s(session, "vote")
-    store.set(f"log/{link.rank}", json.dumps(report))
-    reports = [json.loads(data) for data in store.gather("log/", len(ranks), limit_s)]
+    store.set(f"log/{link.rank}", json.dumps(shorten_groups(store, report)))
+    reports = expand_groups([json.loads(data) for data in store.gather("log/", len(ranks), limit_s)])
     plan = _plan(ranks, reports)
     if problem := next((one["problem"] for one in reports if one["problem"]), ""):
         session.log(f"the collectives since the last step cannot be replayed: {problem}")
@@ -128,6 +130,35 @@ def agree(
         },
         any(one["replacement"] for one in reports),
     )
+
+
+def shorten_groups(store: AgentStore, report: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace a report's long group keys by digests, which only the first rank to use them explains.
+
+    The key of an unevenly spaced group lists all its ranks, and every rank reads the reports of all of them.
+    """
+    keys = {name.partition("/")[0] for name in (*report["channels"], *report["batched"])}
+    digests = {key: channels.digest(key) for key in keys if len(key) > _MAX_GROUP_KEY_CHARS}
+    explained = {digest: key for key, digest in digests.items() if store.add(f"log-group/{digest}", 1) == 1}
+    return _rename_groups(report, digests) | {"groups": explained}
+
+
+def expand_groups(reports: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Invert `shorten_groups` for the reports of all ranks."""
+    keys = {digest: key for report in reports for digest, key in report.pop("groups").items()}
+    return [_rename_groups(report, keys) for report in reports] if keys else reports
+
+
+def _rename_groups(report: Mapping[str, Any], keys: Mapping[str, str]) -> dict[str, Any]:
+    def rename(name: str) -> str:
+        key, slash, rest = name.partition("/")
+        return sys.intern(keys.get(key, key) + slash + rest)  # thousands of reports have the same name
+
+    return {
+        **report,
+        "channels": {rename(name): counts for name, counts in report["channels"].items()},
+        "batched": list(map(rename, report["batched"])),
+    }
 
 
 def _publish_signatures(store: AgentStore, key: str, first: int, entries: Sequence[LoggedCollective]) -> None:

@@ -31,8 +31,8 @@ from tests.support.checkpoints import commit, flip_bit
 class Store(dict):
     set = dict.__setitem__
 
-    def get_within(self, key, timeout_s):
-        return self[key]
+    def gather(self, prefix, count, timeout_s):
+        return [self[f"{prefix}{rank}"] for rank in range(count)]
 
 
 def sessions(folder, ranks, build):
