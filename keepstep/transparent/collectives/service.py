@@ -67,6 +67,7 @@ from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
 from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 WATCH_INTERVAL_S = 0.25
@@ -606,6 +607,7 @@ class Collectives:
         session = self._session
         if session.device_type == "cuda":
             tolerate_graph_capture()
+        errors = StoreErrorGuard(session, "ranks with different numbers of steps are not detected")
         while not self._closed.wait(WATCH_INTERVAL_S):
             if session.released and session.groups.aborted:
                 if self._issuer.direct.any_running:
@@ -613,7 +615,7 @@ class Collectives:
                         "the other ranks have exited during a collective", status=EXIT_PEER_LOST
                     )
                 self._log.fail_pending(RuntimeError("the other ranks have exited"))
-            with contextlib.suppress(*LINK_ERRORS):  # if the store is lost, a new generation brings another
+            with errors.using(session.store):
                 self._check_waits()
 
     def _check_waits(self) -> None:

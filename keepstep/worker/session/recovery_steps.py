@@ -33,6 +33,7 @@ from keepstep.worker.session import timeouts
 from keepstep.worker.session.nccl_monitor import monitored_fabric
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -248,8 +249,7 @@ def all_sources_ready(session: Session, plan: Generation, step: int) -> bool:
         return True
     if store is None:
         return False
-    try:
+    with StoreErrorGuard(session, "the sources of a migration cannot agree on a step").using(store):
         store.set(f"held/{plan.number}/{step}/{session.worker}", b"1")
         return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
-    except (RuntimeError, OSError, ProtectionError):
-        return False  # the store was aborted; the cause is reported elsewhere
+    return False

@@ -30,11 +30,11 @@ class StoreErrorGuard:
         self._logged_for: AgentStore | None = None
 
     @contextlib.contextmanager
-    def using(self, store: AgentStore) -> Iterator[None]:
+    def using(self, store: AgentStore | None) -> Iterator[None]:
         """Leave the block at the first error of `store`."""
         try:
             yield
-        except (ProtectionError, TimeoutError, WireError) as error:
+        except (RuntimeError, OSError, ProtectionError, WireError) as error:
             session = self._session
             if session.is_changing_generation or store is not session.store or store is self._logged_for:
                 return

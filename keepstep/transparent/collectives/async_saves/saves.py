@@ -6,7 +6,6 @@ its arguments until it has finished on all ranks. See keepstep/transparent/colle
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import threading
@@ -22,7 +21,7 @@ import torch.distributed as dist
 from keepstep.patching.patches import Patches
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.async_saves.save_queue import SaveFuture, SaveQueue, pack
-from keepstep.transparent.collectives.connections.link import LINK_ERRORS, GenerationGroups
+from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.log import CollectiveLog
@@ -30,6 +29,7 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.snapshot.rules import UncopyableError
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.store_errors import StoreErrorGuard
 
 _PACKAGE = "torch.distributed.checkpoint"
 _NAME = "dcp.async_save()"
@@ -87,6 +87,7 @@ class AsyncSaves:
         self._releasable: tuple[GenerationGroups | None, dict[str, int]] = (None, {})
         self._awaited: weakref.WeakSet[SaveFuture] = weakref.WeakSet()
         self._pid = os.getpid()
+        self._store_errors = StoreErrorGuard(session, "snapshots keep the data of finished saves")
 
     def install(self) -> None:
         """Take over from PyTorch's executors, once the script imports them."""
@@ -208,7 +209,7 @@ class AsyncSaves:
     def after_barrier(self, link: GenerationGroups) -> None:
         """Find the saves that no rank has named in `before_barrier`."""
         counts = {}
-        with contextlib.suppress(*LINK_ERRORS):  # they are found in the next generation
+        with self._store_errors.using(link.store):
             for key, finished in self._finished.items():
                 for number in range(self._queues[key].released, finished):
                     name = _store_key(key, number)

@@ -39,6 +39,7 @@ class Rank:
             fabric=None,
             local_barrier=None,
             released=False,
+            is_changing_generation=False,
             device_type="cpu",
             retired_stores=[],
             log=print,
