@@ -119,6 +119,6 @@ class Adoption:
     def _describe(self) -> dict[str, Any]:
         return {
             "workers": self._workers.describe(),
-            "announcements": self._announcements.to_state(),
+            "announcements": self._announcements.to_state({worker.number for worker in self._workers}),
             "peer": self._peers.address,
         }

@@ -8,23 +8,25 @@ that takes over from a lost node does not know that node's backup nodes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from itertools import chain, pairwise
+from typing import Any
 
 from keepstep.core.actions import Announce
 
 
+@dataclass
 class StateLocations:
     """The nodes that announcements have named since the last full restart. Some may have been lost since."""
 
-    def __init__(self) -> None:
-        self._newest: Announce | None = None
-        self._has_full_history = False
-        self._hosts: list[str] = []  # by rank
-        self._former_hosts: dict[int, set[str]] = {}
-        self._backup_nodes: dict[str, set[str]] = {}
-        self._mirror_nodes: dict[int, set[str]] = {}
-        # By rank and kind of state: the nodes that a search of all agents has not ruled out.
-        self._searched: dict[int, dict[str, set[str]]] = {}
+    _newest: Announce | None = None
+    _has_full_history: bool = False
+    _hosts: list[str] = field(default_factory=list)  # by rank
+    _former_hosts: dict[int, set[str]] = field(default_factory=dict)
+    _backup_nodes: dict[str, set[str]] = field(default_factory=dict)
+    _mirror_nodes: dict[int, set[str]] = field(default_factory=dict)
+    # By rank and kind of state: the nodes that a search of all agents has not ruled out.
+    _searched: dict[int, dict[str, set[str]]] = field(default_factory=dict)
 
     def note(self, announce: Announce) -> None:
         """Add the nodes of an announcement that is at least as new as the previous one."""
@@ -86,3 +88,21 @@ class StateLocations:
     def note_search(self, kind: str, rank: int, possible_holders: Iterable[str]) -> None:
         """Record the result of asking all agents. It stays valid, because later state goes to announced nodes."""
         self._searched.setdefault(rank, {})[kind] = set(possible_holders)
+
+    def to_state(self) -> dict[str, Any]:
+        """Return the history as JSON values, for the next agent of this node."""
+        return {
+            "has_full_history": self._has_full_history,
+            "former_hosts": [[rank, *nodes] for rank, nodes in self._former_hosts.items()],
+            "backup_nodes": [[node, *nodes] for node, nodes in self._backup_nodes.items()],
+            "mirror_nodes": [[rank, *nodes] for rank, nodes in self._mirror_nodes.items()],
+        }
+
+    def load(self, newest: Announce, state: dict[str, Any] | None) -> None:
+        """Load the result of `to_state`, which releases up to 0.4.0 did not save."""
+        self.note(newest)
+        if state is not None:
+            self._has_full_history = bool(state["has_full_history"])
+            self._former_hosts = {rank: set(nodes) for rank, *nodes in state["former_hosts"]}
+            self._backup_nodes = {node: set(nodes) for node, *nodes in state["backup_nodes"]}
+            self._mirror_nodes = {rank: set(nodes) for rank, *nodes in state["mirror_nodes"]}

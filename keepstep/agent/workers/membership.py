@@ -5,6 +5,7 @@ A worker is fenced permanently once it has been a member and no longer is.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Set
 from typing import Any
 
 from keepstep.agent.workers.locations import StateLocations
@@ -12,6 +13,8 @@ from keepstep.core.actions import Announce, Release, SetProtected, StandBy
 from keepstep.wire.codec import as_json, from_json
 from keepstep.wire.deltas import apply_change
 from keepstep.wire.messages import AnnounceChange, Fenced
+
+SAVED_WORKERS_PER_RANK = 2  # of other nodes: the current worker, and a migration's source
 
 
 class AnnouncedMembership:
@@ -54,7 +57,9 @@ class AnnouncedMembership:
             self.locations = StateLocations()
         self.locations.note(announce)
         for rank, worker in enumerate(generation.ranks):
-            self._rank_history.setdefault(rank, {})[worker] = generation.number
+            history = self._rank_history.setdefault(rank, {})
+            history.pop(worker, None)  # keeps the most recent worker last
+            history[worker] = generation.number
         for worker in generation.members:
             self._member_since.setdefault(worker, generation.number)
         return True
@@ -147,16 +152,29 @@ class AnnouncedMembership:
 
     # ---- persistence across agent restarts ----
 
-    def to_state(self) -> dict[str, Any]:
-        """Return the state as JSON values."""
+    def to_state(self, local_workers: Set[int] = frozenset()) -> dict[str, Any]:
+        """Return the state as JSON values.
+
+        Every recovery may give every rank a new worker. The next agent holds no records of other nodes' earlier
+        workers, so it only needs to know that they are fenced.
+        """
+        histories = {
+            rank: dict(list(workers.items())[-SAVED_WORKERS_PER_RANK:])
+            if workers.keys().isdisjoint(local_workers)
+            else workers
+            for rank, workers in self._rank_history.items()
+        }
+        listed = self._member_since.keys() & set(local_workers).union(*histories.values())
         return {
             "newest": None if self.newest is None else as_json(self.newest),
             "fresh_since": self.fresh_since,
             "missed_until": self._missed_until,
             "standing_by": [as_json(action) for action in self._standing_by.values()],
             "released": sorted(self._released),
-            "member_since": list(self._member_since.items()),
-            "players": [[rank, list(workers.items())] for rank, workers in self._rank_history.items()],
+            "member_since": [[worker, self._member_since[worker]] for worker in listed],
+            "earlier_members": _ranges(self._member_since.keys() - listed),
+            "locations": self.locations.to_state(),
+            "players": [[rank, list(workers.items())] for rank, workers in histories.items()],
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -168,12 +186,25 @@ class AnnouncedMembership:
             raise ValueError("the saved generation is not an Announce message")
         self.newest, self.certain = newest, False
         if newest is not None:
-            self.locations.note(newest)
+            self.locations.load(newest, state.get("locations"))
         self.fresh_since = int(state["fresh_since"])
         self._missed_until = int(state.get("missed_until", -1))
         self._standing_by = {action.worker: action for action in map(from_json, state["standing_by"])}
         self._released = set(state["released"])
         self._member_since = {int(worker): int(since) for worker, since in state["member_since"]}
+        for start, end in state.get("earlier_members", ()):
+            self._member_since.update(dict.fromkeys(range(start, end), -1))
         self._rank_history = {
             int(rank): {int(w): int(g) for w, g in rank_history} for rank, rank_history in state["players"]
         }
+
+
+def _ranges(numbers: Iterable[int]) -> list[list[int]]:
+    """Return the start and the exclusive end of each run of consecutive numbers."""
+    runs: list[list[int]] = []
+    for number in sorted(numbers):
+        if runs and runs[-1][1] == number:
+            runs[-1][1] += 1
+        else:
+            runs.append([number, number + 1])
+    return runs

@@ -29,7 +29,13 @@ def pairs(draw: st.DrawFn) -> tuple[Announce, Announce]:
             donors=draw(st.dictionaries(st.integers(30, 33), st.just(0))),
             store=draw(NAMES),
         )
-        made.append(Announce(generation=generation, reason=draw(NAMES), peers=draw(MAPS), keepers=draw(MAPS)))
+        by_rank = st.dictionaries(st.integers(0, 4), NAMES)
+        places = {name: draw(by_rank) for name in ("hosts", "mirrors", "former_mirrors")}
+        made.append(
+            Announce(
+                generation=generation, reason=draw(NAMES), peers=draw(MAPS), keepers=draw(MAPS), **places
+            )
+        )
     return made[0], made[1]
 
 

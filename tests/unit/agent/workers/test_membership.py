@@ -109,3 +109,29 @@ def test_state_round_trips_through_json() -> None:
         [2, 1],
         3,
     )
+
+
+def test_saved_state_does_not_grow_with_the_restarts_on_other_nodes() -> None:
+    membership = AnnouncedMembership()
+    sizes = []
+    for number in range(40):
+        membership.accept(announce(number, *range(1000 + 100 * number, 1100 + 100 * number)))
+        sizes.append(len(json.dumps(membership.to_state())))
+    assert sizes[-1] == sizes[12]
+    read = AnnouncedMembership()
+    read.load(json.loads(json.dumps(membership.to_state({1000}))))
+    assert [worker for worker in range(6000) if read.why_fenced(worker)] == list(range(1000, 4900))
+    assert read.rank_history(0) == membership.rank_history(0)
+
+
+def test_restarted_agent_knows_the_former_nodes_of_a_rank() -> None:
+    membership = AnnouncedMembership()
+    for number, (host, backup, mirror) in enumerate(("abc", "def")):
+        places = {"hosts": {0: host}, "keepers": {host: backup}, "mirrors": {0: mirror}}
+        membership.accept(
+            Announce(generation=Generation(number=number, ranks=(number,)), reason="", **places)
+        )
+    read = AnnouncedMembership()
+    read.load(json.loads(json.dumps(membership.to_state())))
+    assert read.locations.holders("record", 0) == set("abde")
+    assert read.locations.holders("mirror", 0) == set("acdf")
