@@ -11,7 +11,7 @@ import collections
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -105,9 +105,12 @@ class PendingRequests:
 
 log = logging.getLogger("keepstep.controller")
 
+MAX_REPORTS_PER_COMMIT = 64
 MAX_WAITING_EVENTS = 10_000
 YIELD_AFTER = 32  # consecutive events
 DIAGNOSTICS_TIMEOUT_S = 4.0
+
+_WorkerReport = evt.WorkerEvent | evt.WorkerExited
 SUPERSEDED = 75  # EX_TEMPFAIL in sysexits.h
 
 
@@ -144,7 +147,7 @@ class Controller:
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
         self._consecutive = 0
         # Raised by the event loop task itself.
-        self._internal_events: collections.deque[evt.Event] = collections.deque()
+        self._internal_events: collections.deque[evt.Event | act.Persist] = collections.deque()
         self._links: dict[str, AgentLink] = {}
         self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
         self._requests = PendingRequests()
@@ -370,6 +373,29 @@ class Controller:
             alarm.cancel()
 
     async def _step(self, event: evt.Event) -> None:
+        """Apply an event and execute its actions.
+
+        Every rank may report at once, and a commit waits for the disk and the followers. So the workers' reports
+        that are already waiting share the commit of the first.
+        """
+        actions = self._apply(event)
+        if isinstance(event, _WorkerReport) and any(isinstance(action, act.Persist) for action in actions):
+            for report in self._waiting_reports():
+                actions += self._apply(report)
+        await self._execute_all(actions)
+        self._requests.on_processed(event)
+
+    def _waiting_reports(self) -> Iterator[evt.Event]:
+        """Take the workers' reports at the head of the queue."""
+        for _ in range(MAX_REPORTS_PER_COMMIT - 1):
+            if self._internal_events or self._events.empty():
+                return
+            if isinstance(event := self._events.get_nowait(), _WorkerReport):
+                yield event
+            else:
+                self._internal_events.append(event)  # it stays the next one
+
+    def _apply(self, event: evt.Event) -> list[act.Action]:
         if isinstance(event, evt.AgentJoined) and event.node in self._links:
             self._links[event.node].muted = False
         now_s = time.monotonic()
@@ -381,21 +407,26 @@ class Controller:
             actions = [note, *actions]
         self._counters.on_event(event, actions, now_s)
         self._stall_detector.on_event(event)
-        await self._execute_all(actions)
-        self._requests.on_processed(event)
+        return actions
 
     async def _execute_all(self, actions: Sequence[act.Action]) -> None:
-        """Execute actions in order. Consecutive ledger entries are written in one transaction."""
+        """Execute actions in order, but write all ledger entries in one transaction, in place of the first.
+
+        That is safe because an action only queues a message, which a crash may lose after any later entry.
+        """
         entries: list[act.Persist] = []
+        dependent: list[act.Action] = []
         for action in actions:
             if isinstance(action, act.Persist):
                 entries.append(self._with_overhead(action))
                 self._incident_collector.on_written(action.kind, action.body)
-                continue
-            await self._writer.write(entries)
-            entries = []
-            self._execute(action)
+            elif entries:
+                dependent.append(action)
+            else:
+                self._execute(action)
         await self._writer.write(entries)
+        for action in dependent:
+            self._execute(action)
 
     def _with_overhead(self, entry: act.Persist) -> act.Persist:
         """Add the overhead to the job's last entry, for the status of the finished job."""
@@ -433,6 +464,8 @@ class Controller:
                     self._send(link.node, data)
             case act.SetProtected() if action.node:
                 self._send(action.node, action)
+            case act.Release(workers=(worker,)) if worker in self._places:  # every rank may get its own
+                self._send(self._places[worker][0], action)
             case act.Release() | act.SetProtected():
                 for node in self._links:
                     self._send(node, action)
@@ -453,7 +486,10 @@ class Controller:
         """Finish collecting diagnostics and logs while the agents are still connected."""
         if not self._shutdown.hard.is_set():
             await self._incident_collector.finish(DIAGNOSTICS_TIMEOUT_S)
-        remaining = [self._events.get_nowait() for _ in range(self._events.qsize())]
+        remaining = [
+            *self._internal_events,
+            *(self._events.get_nowait() for _ in range(self._events.qsize())),
+        ]
         await self._writer.write([entry for entry in remaining if isinstance(entry, act.Persist)])
         await self._log_collector.collect(self.nodes, self.incidents.all(), self._places, self._shutdown.hard)
 

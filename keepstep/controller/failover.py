@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, Protocol
 
 from keepstep.core.failover.election import FIRST_VOTER, Quorum, choose_followers
@@ -35,6 +36,7 @@ NO_REPLY_RETRY_S = 10.0  # time before retrying a node that did not accept entri
 COMMIT_TIMEOUT_S = 600.0  # matches how long a node continues without a controller
 MAX_REASONS = 4  # nodes named in a message
 MAX_BATCH_ENTRIES = 500  # entries per AppendEntries request
+MAX_BATCH_BYTES = 2 << 20  # of their bodies, which grow with the job. A request must fit in one frame.
 CACHED_ENTRIES = 2000  # entries cached in memory; older ones are read from disk
 
 # Pause replication to a node after this many seconds or heartbeats without a message.
@@ -397,11 +399,12 @@ class Replicator:
         else:
             found = await asyncio.to_thread(self._read, since - 1)
         before = found.pop(0).hash if after else ""
-        return found[:MAX_BATCH_ENTRIES], before
+        sizes = accumulate(len(entry.body) for entry in found[:MAX_BATCH_ENTRIES])
+        return found[: max(1, sum(size <= MAX_BATCH_BYTES for size in sizes))], before
 
     def _read(self, after: int) -> list[LedgerEntry]:
         with LedgerReader(self._ledger.path) as reader:  # a separate connection, because ours may be writing
-            return reader.entries(after)[: MAX_BATCH_ENTRIES + 1]
+            return reader.entries(after, most=MAX_BATCH_ENTRIES + 1)
 
 
 def join_with_or(names: Sequence[str]) -> str:

@@ -260,9 +260,9 @@ class LedgerReader:
         except sqlite3.Error as error:
             raise KeepstepError(f"{self.path} is damaged: {error}") from None
 
-    def entries(self, after: int = 0) -> list[LedgerEntry]:
-        """Return the entries with a sequence above `after`, oldest first."""
-        return _select(self._db, after)
+    def entries(self, after: int = 0, most: int | None = None) -> list[LedgerEntry]:
+        """Return the entries with a sequence above `after`, oldest first, and at most `most`."""
+        return _select(self._db, after, most)
 
     def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
@@ -345,10 +345,9 @@ def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
     return (0, "") if found is None else (int(found[0]), str(found[1]))
 
 
-def _select(db: sqlite3.Connection, after: int) -> list[LedgerEntry]:
-    return [
-        LedgerEntry(*row) for row in db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,))
-    ]
+def _select(db: sqlite3.Connection, after: int, most: int | None = None) -> list[LedgerEntry]:
+    query = f"{_SELECT} WHERE sequence > ? ORDER BY sequence LIMIT ?"
+    return [LedgerEntry(*row) for row in db.execute(query, (after, -1 if most is None else most))]
 
 
 def _first(db: sqlite3.Connection, kind: str) -> LedgerEntry | None:

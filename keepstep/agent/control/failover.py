@@ -132,16 +132,14 @@ class RaftFollower:
 
     def _apply(self, request: AppendEntries, reply: AppendEntriesReply, new: list[str]) -> None:
         """Update the in-memory lines to match the entries that the follower accepted."""
-        length = len(self._voter.hashes)
-        lines = (
-            [*self._lines[: request.after], *new, *self._lines[request.after + len(new) :]]
-            if reply.ok
-            else []
-        )
-        lines = lines[:length] if reply.ok else self._lines[:length]
-        if self._written is not None and lines[: self._written] != self._lines[: self._written]:
+        if reply.ok:
+            replaced = slice(request.after, request.after + len(new))
+            if any(old != line for old, line in zip(self._lines[replaced], new, strict=False)):
+                self._written = None
+            self._lines[replaced] = new  # in place, because a large job's ledger may have a million lines
+        del self._lines[len(self._voter.hashes) :]
+        if self._written is not None and self._written > len(self._lines):
             self._written = None
-        self._lines = lines
 
     def _write_entries(self) -> None:
         """Bring the file up to date, usually by appending a few lines."""

@@ -53,9 +53,28 @@ def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
         job.controller.request_stop("SIGTERM")
 
     _, code = run_scenario(tmp_path, machine, scenario)
-    assert code == 5 and on_disk_when_logged == [2]
+    assert code == 5 and on_disk_when_logged == [3]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
         assert [entry.kind for entry in reader.entries()] == ["incident", "generation", "end"]
+
+
+def test_waiting_reports_of_workers_share_a_commit(tmp_path: Path) -> None:
+    def restart(event: evt.WorkerExited) -> list[act.Action]:
+        return [act.Persist(kind="note", body={"worker": event.worker}), act.Log(text="restarts")]
+
+    machine = ScriptedMachine({evt.WorkerExited: restart, evt.StopRequested: END})
+    exits = [evt.WorkerExited(worker=worker, status=81) for worker in range(100)]
+    written_when_logged: list[int] = []
+
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        job.controller._log_line = lambda text, level: written_when_logged.append(job.ledger.tip[0])
+        for event in (*exits[:90], evt.Ticked(), *exits[90:]):
+            job.controller._put(event)
+        job.controller.request_stop("SIGTERM")
+
+    run_scenario(tmp_path, machine, scenario)
+    assert machine.received[:-1] == [*exits[:90], evt.Ticked(), *exits[90:]]
+    assert written_when_logged == [64] * 64 + [90] * 26 + [100] * 10
 
 
 def progress(step: int) -> evt.NodeProgressed:

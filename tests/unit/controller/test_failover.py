@@ -126,6 +126,14 @@ def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
     run(work())
 
 
+def test_large_entries_are_replicated_in_several_requests(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_BATCH_BYTES", 2500, raising=False)
+    for size in (1000, 1000, 3000, 1000):
+        job.write("note", {"text": "x" * size})
+    batches = [asyncio.run(job.replicator._entries_after(after))[0] for after in (1, 3, 4)]
+    assert [[entry.sequence for entry in batch] for batch in batches] == [[2, 3], [4], [5]]
+
+
 def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LOG_AFTER_S", 0.05)
 
