@@ -67,6 +67,7 @@ from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED
 
 MAX_LISTED_NODES = 3
+MAX_LISTED_RANKS = 16
 # Choosing workers looks at every vacant rank. With many, that is done at intervals, not as each worker reports.
 MANY_VACANT_RANKS = 64
 VACANCY_CHECK_S = 0.1
@@ -302,7 +303,12 @@ def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> lis
 
 
 def _name_ranks(ranks: Sequence[int]) -> str:
-    return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
+    return ("rank " if len(ranks) == 1 else "ranks ") + _list_numbers(ranks)
+
+
+def _list_numbers(numbers: Sequence[int]) -> str:
+    more = f" and {len(numbers) - MAX_LISTED_RANKS} more" if len(numbers) > MAX_LISTED_RANKS else ""
+    return ", ".join(map(str, numbers[:MAX_LISTED_RANKS])) + more
 
 
 def _give_up(state: JobState, why: str, now_s: float) -> None:
@@ -372,7 +378,9 @@ def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, cou
 def _explain(state: JobState, before: Generation, after: Generation) -> str:
     why = {victim.rank: victim.reason for victim in state.incident.victims} if state.incident else {}
     parts = []
-    for rank in changed_ranks(before.ranks, after.ranks):
+    changed = changed_ranks(before.ranks, after.ranks)
+    # Every worker receives this text, so it names only some ranks, and preferably those that failed.
+    for rank in sorted(sorted(changed, key=lambda rank: rank not in why)[:MAX_LISTED_RANKS]):
         old, new = before.ranks[rank], after.ranks[rank]
         living = state.members.workers[old].active
         fate = (
@@ -380,6 +388,8 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
         )
         default = f"rank {rank}: worker {old} {fate}"
         parts.append(f"{why.get(rank, default)}; worker {new} takes over")
+    if len(changed) > len(parts):
+        parts.append(f"{len(changed)} ranks get new workers in all")
     return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
 
 
@@ -428,7 +438,7 @@ def _acquire_workers(
     starting = [worker.number for worker in state.members.starting() if worker.number not in reserved]
     may_give_up = state.transparent and not smaller_size(state)
     if len(starting) >= missing:
-        what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
+        what = f"worker {_list_numbers(starting)} to start, for {ranks}"
     elif shrink_if_due(state, ranks, now_s):
         return
     elif may_give_up and state.restarts.start_failures >= state.config.start_failure_limit:

@@ -18,7 +18,7 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import generation_from_body
-from keepstep.core.state.incident import incident_from_body
+from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
@@ -50,9 +50,9 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 _restore_note(state, body, clock_shift_s)
                 if body.get("about") in ("node", "node_lost"):
                     lost[str(body["node"])] = body["about"] == "node_lost"
-                if body.get("about") == "restarted_in_place" and open_incident is not None:
-                    restarted = [*open_incident.get("restarted_in_place", ()), int(body["rank"])]
-                    open_incident = {**open_incident, "restarted_in_place": restarted}
+                if body.get("about") == ITEM_NOTE and open_incident is not None:
+                    items = [*open_incident[body["key"]], body["item"]]
+                    open_incident = {**open_incident, body["key"]: items}
                 if body.get("about") == "restart":
                     state.restarts.note(0, float(body["at_s"]) + clock_shift_s)
                     state.restarts.counted = int(body.get("counted", state.restarts.counted))

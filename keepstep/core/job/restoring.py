@@ -14,13 +14,11 @@ from keepstep.core.events import RestoreFailed
 from keepstep.core.job.protection.copies import has_other_copy
 from keepstep.core.job.protection.restart_budget import may_start_workers, renew_budget
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.state.incident import RESTORE_FAILURES, Incident
+from keepstep.core.state.incident import MAX_REPEATED_ITEMS, RESTORE_FAILURES, Incident
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
 MAX_REASON_CHARS = 2000
-# An incident's body lists all ranks that restart, so it is not written again for each of thousands.
-MAX_RESTARTS_WITH_BODY = 16
 
 
 def can_restore(state: JobState, workers: Collection[int]) -> bool:
@@ -76,10 +74,7 @@ def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) 
     # The death that caused this may be reported later, and then becomes the incident's cause.
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     incident.restarted_in_place.append(rank)
-    if len(incident.restarted_in_place) <= MAX_RESTARTS_WITH_BODY:
-        state.persist("incident_phase", incident.body())
-    else:
-        state.persist("note", {"about": "restarted_in_place", "rank": rank})
+    state.persist_incident_item("restarted_in_place", rank, len(incident.restarted_in_place))
     if state.recovery.gather_until_s is None:
         state.recovery.gather_until_s = now_s + state.config.gather_s
     count = incident.restarted_in_place.count(rank)
@@ -97,13 +92,15 @@ def successors_in_place(state: JobState, vacant: Sequence[int], now_s: float) ->
     """
     assert state.newest is not None
     workers, avoided = state.members.workers, state.node_health.suspected | state.moves.draining.keys()
+    free = set(state.free_slots())
     found = {}
     for rank in vacant:
         old = workers[state.newest.ranks[rank]]
         if old.number not in state.recovery.in_place or old.node in avoided:
             continue
         number = state.recovery.in_place[old.number]
-        if number is None and (old.node, old.slot) in state.free_slots():
+        if number is None and (old.node, old.slot) in free:
+            free.remove((old.node, old.slot))
             number = state.members.next_number
             assign_successor(state, old, number)
             state.start_worker(old.node, old.slot, f"rank {rank} restarts in place")
@@ -149,7 +146,9 @@ def _count_failure(
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
     failures = [*incident.evidence.get(RESTORE_FAILURES, ()), {"rank": rank, "reason": reason}]
     incident.evidence[RESTORE_FAILURES] = failures
-    state.persist("incident_phase", incident.body())
+    # All ranks may fail alike. A restarted controller that misses some failures only grants further attempts.
+    if len(failures) <= MAX_REPEATED_ITEMS:
+        state.persist("incident_phase", incident.body())
     tries = sum(one["rank"] == rank for one in failures)
     if (not retry or tries >= state.config.start_failure_limit) and not _has_donor(state, rank):
         state.recovery.unrestorable = reason

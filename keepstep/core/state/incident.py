@@ -110,6 +110,9 @@ WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's 
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
 MAX_UNVERIFIED_CHARS = 4000
 MAX_ASSUMED = 256  # variables in `assumed_constant`
+# Once a list of an incident is longer, the ledger gets each further item as a note, instead of the whole incident.
+MAX_REPEATED_ITEMS = 32
+ITEM_NOTE = "incident_item"
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",

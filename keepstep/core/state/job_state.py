@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import count
 from typing import Any, Literal
 
@@ -31,7 +31,7 @@ from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import CheckpointState
 from keepstep.core.state.generations import changed_ranks
-from keepstep.core.state.incident import Incident, Victim
+from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FinishState, JobPhase, Lifecycle, PendingExit
@@ -274,7 +274,7 @@ class JobState:
         """Return the members of the newest generation that have exited or are being killed."""
         if self.lifecycle.restarting or self.newest is None:
             return []
-        key = (self.members.version, self.newest.number)
+        key = (self.members.inactive_version, self.newest.number)
         if self._cache.gone[0] != key:
             inactive = self.members.inactive_among(self.member_ranks.keys())
             self._cache.gone = (key, sorted(inactive, key=self.member_ranks.__getitem__))
@@ -539,10 +539,26 @@ class JobState:
             kind = "incident"
         else:
             kind = "incident_phase"
+        incident = self.incident
+        known_victims = len(incident.victims)
         if victim is not None:
-            self.incident.add_victim(victim, ran_rank=not self._is_pending_target(victim))
-        self.persist(kind, self.incident.body())
-        return self.incident
+            incident.add_victim(victim, ran_rank=not self._is_pending_target(victim))
+        if victim is not None and known_victims and incident.victims[known_victims:] == [victim]:
+            self.persist_incident_item("victims", asdict(victim), len(incident.victims))
+        else:
+            self.persist(kind, incident.body())
+        return incident
+
+    def persist_incident_item(self, key: str, item: object, length: int) -> None:
+        """Persist that `item` was appended to the list `key` of the open incident's body, which now has this `length`.
+
+        Every rank may be added in turn, so repeating a long list each time would take quadratic space.
+        """
+        assert self.incident is not None
+        if length <= MAX_REPEATED_ITEMS:
+            self.persist("incident_phase", self.incident.body())
+        else:
+            self.persist("note", {"about": ITEM_NOTE, "key": key, "item": item})
 
     def _is_pending_target(self, victim: Victim) -> bool:
         """Return whether the victim is the target of a pending switch, whose source still runs the rank."""

@@ -144,13 +144,14 @@ class Worker:
 class Membership:
     """All slots and workers of one job. Worker numbers increase and are never reused.
 
-    `version` changes with any worker's `stage`.
+    `version` changes with any worker's `stage`, and `inactive_version` with the set of workers that are not active.
     """
 
     slots: dict[str, int] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     next_number: int = 0
     version: int = 0
+    inactive_version: int = 0
     spare_nodes: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
     ordinals: dict[str, int] = field(default_factory=dict)  # node ranks set by the user
     ranks_per_node: int = 0  # slots from this index on are also used last; 0: no limit
@@ -229,6 +230,7 @@ class Membership:
         self.next_number = max(self.next_number, worker.number + 1)
         self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
+        self.inactive_version += not worker.active
         self._index_warm_up(worker)
         self._settle(worker)
         worker.join(self)
@@ -238,6 +240,7 @@ class Membership:
         self._by_stage[before].pop(worker.number, None)
         self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
+        self.inactive_version += worker.active != (before in _ACTIVE)
         self._index_warm_up(worker)
         if WorkerStage.EXITED in (before, worker.stage):
             self._settle(worker)

@@ -13,7 +13,7 @@ def backup_missed(state: JobState, event: BackupMissed) -> None:
     """Record that a rank committed a step without an acknowledgement from its backup node."""
     if not state.is_member(event.worker) or event.worker in state.protection.missing_backups:
         return
-    begins = not ranks_without_backup(state)
+    begins = not _any_backup_is_missing(state)
     state.protection.missing_backups[event.worker] = event.reason
     if begins:
         outcome = "be impossible" if state.transparent else "not be bit-exact"  # the record is its snapshot
@@ -26,10 +26,17 @@ def backup_missed(state: JobState, event: BackupMissed) -> None:
 
 def backup_regained(state: JobState, event: BackupRegained) -> None:
     """Record that a worker's backups are acknowledged again."""
-    if state.protection.missing_backups.pop(event.worker, None) is not None and not ranks_without_backup(
+    if state.protection.missing_backups.pop(event.worker, None) is not None and not _any_backup_is_missing(
         state
     ):
         state.log("the per-rank state of all ranks is backed up again")
+
+
+def _any_backup_is_missing(state: JobState) -> bool:
+    donors = () if state.newest is None else state.newest.donors
+    return any(
+        worker in state.member_ranks and worker not in donors for worker in state.protection.missing_backups
+    )
 
 
 def ranks_without_backup(state: JobState) -> list[int]:

@@ -272,12 +272,15 @@ def _place_group(
         needed = len(group) - present[node]
         slowest_first = sorted(slot.readiness for slot in slots[node].values())[:needed][::-1]
         links = (state.impairment(node), node in state.spare_pool.links.slow)
-        return needed, links, slowest_first, node != previous, preference(node), node
+        return needed, links, slowest_first, node != previous
 
     fitting = [node for node in slots if present[node] + len(slots[node]) >= len(group)]
     if not fitting:
         return {}
-    node = min(fitting, key=cost)
+    costs = {node: cost(node) for node in fitting}
+    lowest = min(costs.values())
+    # The preference is slow to compute, and every node fits if all ranks have failed. So it only breaks ties.
+    node = min((node for node in fitting if costs[node] == lowest), key=lambda node: (preference(node), node))
     moving = {rank: _worker_of(state, rank) for rank in group if settled.get(rank) != node}
     return _assign_slots(moving, slots[node])
 

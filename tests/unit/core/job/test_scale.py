@@ -46,6 +46,8 @@ def test_incremental_indexes_match_a_full_scan() -> None:
         assert changed_ranks(before, ranks) == changed
         assert ranks_of([ranks[rank] for rank in changed], ranks) == changed
         assert rank_workers.nodes_of(ranks, workers) == {workers[number].node for number in ranks}
+        runs = itertools.groupby(enumerate(ranks), key=lambda entry: workers[entry[1]].node)
+        assert rank_workers.hosts_of(ranks, workers) == {next(run)[0]: node for node, run in runs}
     assert rank_workers.nodes_of(ranks[:9], workers) == {workers[number].node for number in ranks[:9]}
 
 
