@@ -10,13 +10,14 @@ later requests, and closing the connection cancels its pending requests.
 from __future__ import annotations
 
 import asyncio
+import functools
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import WireError
-from keepstep.wire.codec import decode
+from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import StoreReply, StoreRequest
 from keepstep.wire.store_batch import pack_parts
 
@@ -33,6 +34,7 @@ WAITS_PER_RANK = 32
 
 Answer = Callable[[StoreReply], None]
 
+_CACHED_REPLY_BYTES = range(1 << 10, 4 << 20)
 _GENERATION = re.compile(r"g(\d{1,18})/")
 
 
@@ -93,9 +95,12 @@ class GenerationStore:
         """Serve a request. If it blocks, return a function that cancels it."""
         try:
             self._check(request)
-            if request.op == "gather":
-                request = self._gather(request)
-            reply = self._blocking(request, answer) if request.op in ("get", "wait") else self._do(request)
+            if request.op in ("gather", "meet"):
+                reply = self._serve_member(request, answer)
+            elif request.op in ("get", "wait"):
+                reply = self._blocking(request, answer)
+            else:
+                reply = self._do(request)
         except _RejectedError as error:
             reply = StoreReply(request=request.request, ok=False, detail=str(error))
         if isinstance(reply, _Wait):
@@ -105,13 +110,13 @@ class GenerationStore:
         return None
 
     def _check(self, request: StoreRequest) -> None:
-        one_key = request.op in ("set", "add", "compare_set", "gather")
+        one_key = request.op in ("set", "add", "compare_set", "gather", "meet")
         if one_key and len(request.keys) != 1:
             raise _RejectedError(f"{request.op} takes one key, not {len(request.keys)}")
         if not request.keys and request.op != "num_keys":
             raise _RejectedError(f"{request.op} needs a key")
-        if request.op == "gather" and not 1 <= request.amount <= MAX_PARTS:
-            raise _RejectedError(f"gather takes 1 to {MAX_PARTS} parts, not {request.amount}")
+        if request.op in ("gather", "meet") and not 1 <= request.amount <= MAX_PARTS:
+            raise _RejectedError(f"{request.op} takes 1 to {MAX_PARTS} parts, not {request.amount}")
         if len(request.value) > MAX_VALUE_BYTES:
             raise _RejectedError(f"value of {len(request.value)} bytes is larger than {MAX_VALUE_BYTES}")
         for key in request.keys:
@@ -156,6 +161,22 @@ class GenerationStore:
         for key in missing:
             self._waits.setdefault(key, set()).add(wait)
         return wait
+
+    def _serve_member(self, request: StoreRequest, answer: Answer) -> StoreReply | _Wait:
+        """Serve a `gather` or `meet`, which each of `amount` members sends."""
+        key = request.keys[0]
+        counter = f"{key}*requests"
+        is_meeting = request.op == "meet"
+        is_last = (is_meeting or request.discard) and self._add(counter, 1) == request.amount
+        if is_meeting and is_last:
+            self._set(key, b"")
+        blocking = request if is_meeting else self._gather(request)
+        reply = self._blocking(blocking, answer)
+        if is_last and request.discard and isinstance(reply, StoreReply):
+            parts = [] if is_meeting else [f"{key}{part}" for part in range(request.amount)]
+            for used in (counter, *blocking.keys, *parts):
+                self._drop(used)
+        return reply
 
     def _gather(self, request: StoreRequest) -> StoreRequest:
         """Convert a `gather` into a `get` of one key that combines all parts.
@@ -251,6 +272,18 @@ class GenerationStore:
             waits.discard(wait)
             if not waits:
                 del self._waits[key]
+
+
+def encode_reply(reply: StoreReply) -> bytes:
+    """Like `encode`, but encode a large value once for all the ranks that read it, since it grows with the job."""
+    if len(reply.values) != 1 or len(reply.values[0]) not in _CACHED_REPLY_BYTES:
+        return encode(reply)
+    return _encoded(replace(reply, request=0)).replace(b'"request":0', b'"request":%d' % reply.request, 1)
+
+
+@functools.lru_cache(maxsize=8)
+def _encoded(reply: StoreReply) -> bytes:
+    return encode(reply)
 
 
 class StoreSession:

@@ -35,9 +35,8 @@ def connect_new_group(session: Session, group: Any) -> None:
     assert session.store is not None
     try:
         # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
-        arrivals = f"arrived/{group.short_key}/"
-        session.store.set(f"{arrivals}{group.getRank()}", "1")
-        session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
+        limit_s = dist.constants.default_pg_timeout.total_seconds()
+        session.store.meet({f"arrived/{group.short_key}": group.size()}, limit_s, discard=True)
         connect_group(session, group)
         if session.device_type == "cuda" and group.inner.needs_eager_setup:
             group.inner.create_communicator()

@@ -128,15 +128,19 @@ class StoreRequest:
 
     `gather` returns the values of the key suffixed with 0 to `amount` - 1, packed by
     `keepstep.wire.store_batch`. Each of those keys must be written only once.
+
+    `meet` blocks until `amount` such requests have named the key. With `discard`, the keys of a `meet` or `gather`
+    are deleted once `amount` requests have been answered.
     """
 
     request: int
-    op: Literal["set", "get", "gather", "wait", "check", "add", "compare_set", "delete", "num_keys"]
+    op: Literal["set", "get", "gather", "meet", "wait", "check", "add", "compare_set", "delete", "num_keys"]
     keys: tuple[str, ...] = ()
     value: bytes = b""
     expected: bytes = b""
     amount: int = 0
     timeout_s: float = 30.0
+    discard: bool = False
 
 
 @message("StoreReply")

@@ -104,7 +104,14 @@ def connect():
     torch.cuda.set_device(rank)
     store = dist.FileStore(os.environ["TEST_STORE"])
     fabric = NcclFabric("127.0.0.1", torch.device("cuda", rank))
-    return fabric, fabric.connect(store, rank, 2, 60, NcclRequest(timeout_s=SETUP_S))
+
+    def meet(counts):
+        for key in counts:
+            store.set(f"{key}/{rank}", "1")
+        store.wait([f"{key}/{1 - rank}" for key, count in counts.items() if count > 1])
+
+    gloo = fabric.connect(store, rank, 2, 60)
+    return fabric, fabric.add_nccl(gloo, NcclRequest(timeout_s=SETUP_S), store, meet)
 
 
 def all_reduce(group):

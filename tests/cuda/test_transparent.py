@@ -60,6 +60,18 @@ def test_every_collective_in_model_aware_mode(lane: Lane) -> None:
     lane.assert_recovers([str(SCRIPTS / "every_collective.py"), "model-aware"], "rank=1,step=4,at=forward")
 
 
+def test_many_groups_share_the_sockets_of_the_world(stub: Lane, tmp_path: Path) -> None:
+    kills = [Kill(4, at="before the CPU tensors"), Kill(8, at="after the CPU tensors")]
+    check(
+        tmp_path, JobDescription(SCRIPTS / "many_groups.py", ["transparent"], ranks=3, timeout_s=250), kills
+    )
+
+
+def test_many_groups_in_model_aware_mode(stub: Lane) -> None:
+    program = [str(SCRIPTS / "many_groups.py"), "model-aware"]
+    stub.assert_recovers(program, "rank=1,step=3,at=forward", ranks=3)
+
+
 def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, tmp_path: Path) -> None:
     job = JobDescription(SCRIPTS / "cuda_objects.py")
     [incident] = check(tmp_path, job, [Drills(step=12), Kill(60, at="prefetching")]).incidents

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+
 from keepstep.agent.store import GenerationStore, StoreSession
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import StoreReply, StoreRequest
@@ -18,6 +20,7 @@ class LocalStore:
 
     def client(self) -> AgentStore:
         client = AgentStore("g0/")
+        client._poll = lambda event, timeout_s: event == select.POLLIN  # each reply is there at once
         client.connect(lambda register: register(_Socket(self)))
         return client
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.server import Send
-from keepstep.agent.store import GenerationStore, StoreSession
+from keepstep.agent.store import GenerationStore, StoreSession, encode_reply
 from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent, pack_ack, unpack_record
@@ -19,7 +19,7 @@ class StoreHandler:
     """Serves this node's store to a remote worker that is connecting its process groups."""
 
     def __init__(self, store: GenerationStore, send: Send) -> None:
-        self._session = StoreSession(store, lambda reply: send(encode(reply)))
+        self._session = StoreSession(store, lambda reply: send(encode_reply(reply)))
 
     def received(self, data: bytes) -> None:
         self._session.received(data)

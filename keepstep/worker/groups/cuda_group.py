@@ -14,7 +14,7 @@ import itertools
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -24,7 +24,8 @@ import torch.distributed as dist
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_work import Communicators, DeviceWork
-from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, set_backend_timeout
+from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, keep_in_forks, set_backend_timeout
+from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.work import outputs_of
 
 CAPTURED = (
@@ -39,6 +40,9 @@ LOADED_LIBRARIES = ctypes.CDLL(None)
 _INDEX_TYPES = (torch.int32, torch.int64)
 _ALL_TO_ALL = ("alltoall", "alltoall_base", "all_to_all_single")
 _CALLER_DEPTH = 8  # stack frames between a launch and the caller of the outer group
+
+# Waits until the given number of members has arrived at each key.
+Meet = Callable[[Mapping[str, int]], None]
 
 
 class NcclCall(NamedTuple):
@@ -56,24 +60,31 @@ class NcclGroup:
     This class uses PyTorch's earlier NCCL backend. `Nccl2Group` adapts it to the rewritten one.
 
     Args:
-        group: A connected group that has only gloo.
+        gloo: Runs the operations on CPU tensors.
     """
 
     _work_type = DeviceWork
 
     def __init__(
-        self, fabric: Communicators, group: dist.ProcessGroup, request: NcclRequest, store: dist.Store
+        self,
+        fabric: Communicators,
+        gloo: dist.ProcessGroup | LateGlooGroup,
+        request: NcclRequest,
+        store: dist.Store,
+        meet: Meet,
     ) -> None:
         self._fabric = fabric
-        self._group = group
+        self.gloo = gloo
+        self._group = dist.ProcessGroup(store, gloo.rank(), gloo.size())
+        keep_in_forks(self._group)
         self._request = request
         self._store = store
-        self._arrivals = dist.PrefixStore("first-use", store)
+        self._meet = meet
         self._timeout = OPERATION_TIMEOUT
         self._has_pair_communicators = True
         self.backend: Any = None  # has the communicator of all ranks
         self.in_rendezvous = self.connecting = False
-        self.needs_eager_setup = request.needs_eager_setup(group.size())
+        self.needs_eager_setup = request.needs_eager_setup(gloo.size())
         self.has_batched_sends = False  # or other sends on the communicator of all ranks
         self._connected: set[str] = set()
         self._communicator = 0  # NCCL's handle
@@ -83,10 +94,15 @@ class NcclGroup:
 
     def attach_backend(self) -> None:
         """Add NCCL to the group. Call once, before its first use. Creates no communicator."""
-        group = self._group
         store = dist.PrefixStore("nccl", self._store)
-        self.backend = dist.ProcessGroupNCCL(store, group.rank(), group.size(), self._backend_options())
-        group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
+        self.backend = dist.ProcessGroupNCCL(
+            store, self.gloo.rank(), self.gloo.size(), self._backend_options()
+        )
+        self._register_nccl()
+
+    def _register_nccl(self) -> None:
+        self._group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
+        self._group._set_default_backend(BACKEND.NCCL)
 
     def _backend_options(self) -> Any:
         options = dist.ProcessGroupNCCL.Options()
@@ -106,7 +122,11 @@ class NcclGroup:
     def set_timeout(self, timeout: timedelta) -> None:
         """Make gloo and NCCL apply `timeout` to later operations."""
         self._timeout = timeout
-        for backend in (self._group._get_backend(torch.device("cpu")), *self.backends):
+        if isinstance(self.gloo, LateGlooGroup):
+            self.gloo.set_timeout(timeout)
+        else:
+            set_backend_timeout(self.gloo._get_backend(torch.device("cpu")), timeout)
+        for backend in self.backends:
             set_backend_timeout(backend, timeout)
 
     @property
@@ -126,7 +146,7 @@ class NcclGroup:
             self._fabric.synchronize(())
         on_cpu = dist.BarrierOptions()
         on_cpu.device = torch.device("cpu")
-        return self._group.barrier(on_cpu)
+        return self.gloo.barrier(on_cpu)
 
     def create_communicator(self) -> None:
         """Create the communicator of all ranks, if necessary. Raises RuntimeError on a failure or an abort."""
@@ -134,7 +154,7 @@ class NcclGroup:
             return
         # A send to itself needs no matching operation: a peer's first call may be any collective.
         # `eager_connect_single_device` would also change which communicator unbatched sends use.
-        rank, device = self._group.rank(), self._fabric.device
+        rank, device = self.gloo.rank(), self._fabric.device
         self._setup_calls = [
             NcclCall(name, ([torch.zeros(1, device=device)], rank, 0), {}, self._work_type(self._fabric))
             for name in _MESSAGES
@@ -154,7 +174,7 @@ class NcclGroup:
     def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
         tensor = first_tensor(arguments)
         if tensor is None or not tensor.is_cuda:
-            return getattr(self._group, name)(*arguments, **options)
+            return getattr(self.gloo, name)(*arguments, **options)
         if torch.cuda.is_current_stream_capturing():
             raise UsageError(CAPTURED)
         self._fabric.device = tensor.device
@@ -162,7 +182,7 @@ class NcclGroup:
             if hasattr(given, "asyncOp"):
                 given.asyncOp = True  # a synchronous collective returns no handle
         if name in _ALL_TO_ALL[1:] and len(arguments) > 3:
-            arguments = _with_split_sizes(arguments, self._group.size())
+            arguments = _with_split_sizes(arguments, self.gloo.size())
         try:
             call = NcclCall(name, arguments, options, self._new_work(name, arguments, tensor))
             if self._batch is None:
@@ -208,7 +228,7 @@ class NcclGroup:
         self._fabric.may_hold_unsent_data = True
         if any(call.name in _MESSAGES and not self._uses_pair_communicator(call, grouped) for call in calls):
             self.has_batched_sends = True
-            if self._group.size() > 2:
+            if self.gloo.size() > 2:
                 # The batch may wait for a neighbor that first needs the communicator for another batch.
                 self.create_communicator()
         self._connect_and_enqueue(calls, grouped=grouped)
@@ -269,7 +289,7 @@ class NcclGroup:
 
     def _connections(self, call: NcclCall, grouped: bool) -> Iterator[tuple[str, int]]:
         """Yield what NCCL must have connected for `call`, each with the number of ranks that take part."""
-        rank, size = self._group.rank(), self._group.size()
+        rank, size = self.gloo.rank(), self.gloo.size()
         if call.name in _MESSAGES:
             pair = (rank, call.arguments[1]) if call.name == "send" else (call.arguments[1], rank)
             is_on_pair = self._uses_pair_communicator(call, grouped)
@@ -284,16 +304,10 @@ class NcclGroup:
 
     def _rendezvous(self, connections: list[tuple[str, int]]) -> None:
         """Wait for the peers, like a collective: until they arrive or the generation is aborted."""
-        started_s, self.in_rendezvous = time.monotonic(), True
+        self.in_rendezvous = True
         try:
-            for key, _ in connections:
-                self._arrivals.add(key, 1)
-            for key, ranks in connections:
-                # A blocking request would lock out other threads.
-                while self._arrivals.add(key, 0) < ranks:
-                    self._fabric.check()
-                    self._fabric.aborting.wait(min(1.0, 0.002 + (time.monotonic() - started_s) / 10))
-                self._connected.add(key)
+            self._meet(dict(connections))
+            self._connected.update(key for key, _ in connections)
         except (ProtectionError, TimeoutError) as error:
             raise RuntimeError(f"communicator setup: {error}") from None
         finally:

@@ -58,6 +58,11 @@ _kept_in_child: list[Any] = []
 os.register_at_fork(before=lambda: _kept_in_child.extend(_with_threads), after_in_parent=_kept_in_child.clear)
 
 
+def keep_in_forks(owner: object) -> None:
+    """Keep forked children from freeing `owner`, whose destructor joins threads."""
+    _with_threads.add(owner)
+
+
 def _descriptors() -> Iterator[tuple[int, int]]:
     """Yield the descriptor and inode of every socket of this process."""
     for name in os.listdir("/proc/self/fd"):
@@ -142,7 +147,7 @@ class GlooFabric:
         self.on_quiesced: Callable[[], None] = lambda: None
         self.on_hangup: Callable[[str], bool] = lambda host: True  # called repeatedly until it returns True
         self._is_watched = False
-        _with_threads.add(self)
+        keep_in_forks(self)
 
     @property
     def endpoints(self) -> list[tuple[str, int]]:
@@ -153,13 +158,8 @@ class GlooFabric:
         """Add the peers' listeners, so that outgoing connections to them are recognized too."""
         self._peers |= {(host, port) for host, port in endpoints}
 
-    def connect(
-        self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
-    ) -> dist.ProcessGroup:
-        """Return a connected inner group. gloo raises RuntimeError if a peer does not connect in time.
-
-        `requested` is an `NcclRequest`, which gloo ignores.
-        """
+    def connect(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float) -> dist.ProcessGroup:
+        """Return a connected gloo group. gloo raises RuntimeError if a peer does not connect in time."""
         _allow_open_files(_FILES_PER_PEER * size)
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
@@ -170,7 +170,9 @@ class GlooFabric:
         group = dist.ProcessGroup(store, rank, size)
         group._register_backend(torch.device("cpu"), BACKEND.GLOO, backend)
         group._set_default_backend(BACKEND.GLOO)
-        _with_threads.add(group)
+        keep_in_forks(group)
+        if self.is_aborted:
+            self.abort()  # the first abort may have missed these connections
         return group
 
     def watch(self) -> None:
@@ -219,6 +221,14 @@ class GlooFabric:
                 threading.Thread(target=self._await_quiescence, name="keepstep-cut", daemon=True).start()
             self.is_aborted = True
             return len(self._held) - before
+
+    @contextlib.contextmanager
+    def unless_aborted(self) -> Iterator[None]:
+        """Delay an abort until the end of the block, which must not wait. Raises RuntimeError after an abort."""
+        with self._abort_lock:
+            if self.is_aborted:
+                raise RuntimeError("the group was aborted")
+            yield
 
     def wait_aborted(self) -> None:
         """After `abort`, wait until no device runs work of this generation."""
@@ -288,6 +298,7 @@ class GlooAddresses:
         self._ranks = {f"{prefix}{rank}": rank for rank in range(size)}
         self._gather = gather
         self._values: Sequence[bytes] = ()
+        self.on_numbered: Callable[[], None] = lambda: None  # gloo has numbered this rank's connections
 
     def covers(self, keys: Sequence[str]) -> bool:
         """Return whether all `keys` are address keys of this group."""

@@ -10,18 +10,21 @@ import contextlib
 import threading
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import ProtectionError
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import NcclGroup
+from keepstep.worker.groups.cuda_group import Meet, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, DeviceWork
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.nccl2 import Nccl2Group
+from keepstep.worker.groups.store import AgentStore
 
 NVLS = "NCCL_NVLS_ENABLE"
 # Must be set before the first group is created.
@@ -74,17 +77,62 @@ class NcclFabric(GlooFabric):
         self.on_device_error: Callable[[Exception], None] = lambda error: None
         self.setup_timeout_s: Callable[[float], float] = lambda group_timeout_s: group_timeout_s
         self.on_setup: Callable[[float], None] = lambda setup_s: None  # a communicator has connected
+        self._connecting_gloo: set[str] = set()  # the names of those groups
         self._aborted_flag: torch.Tensor | None = None
         self._launched: weakref.WeakKeyDictionary[DeviceWork, None] = weakref.WeakKeyDictionary()  # in order
 
-    def connect(
-        self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
-    ) -> Any:
-        """Return an inner group with both backends. NCCL's communicators are created on first use."""
-        group = super().connect(store, rank, size, connect_timeout_s)
-        request = requested or NcclRequest()
+    def add_group(
+        self,
+        store: AgentStore,
+        name: str,
+        ranks: Sequence[int],
+        rank: int,
+        connect_timeout_s: float,
+        request: NcclRequest | None,
+    ) -> NcclGroup:
+        """Return an inner group with both backends, which connect on first use.
+
+        The first group must be the world. Only its gloo connects at once, so all ranks must have arrived.
+
+        Args:
+            name: The prefix of the group's keys in the store.
+            ranks: The members' ranks in the world.
+            rank: This member's index in `ranks`.
+        """
+        size = len(ranks)
+
+        def connect_gloo(current: AgentStore) -> dist.ProcessGroup:
+            self._connecting_gloo.add(name)
+            try:
+                with current.connecting(name, size) as prefixed:
+                    return self.connect(prefixed, rank, size, connect_timeout_s)
+            finally:
+                self._connecting_gloo.discard(name)
+
+        def connect_gloo_late(arrival_timeout_s: float) -> dist.ProcessGroup:
+            current = store.reconnected()
+            current.meet({f"{name}/first-use/gloo": size}, arrival_timeout_s, self.check, discard=True)
+            return connect_gloo(current)
+
+        def meet(counts: Mapping[str, int]) -> None:
+            keys = {f"{name}/first-use/{key}": count for key, count in counts.items()}
+            store.meet(keys, MAX_TIMEOUT_S, self.check)
+
+        gloo: dist.ProcessGroup | LateGlooGroup
+        if groups := self.groups[:1]:
+            world = groups[0].gloo
+            assert isinstance(world, dist.ProcessGroup)
+            gloo = LateGlooGroup(self, world, name, ranks, connect_gloo_late)
+        else:
+            gloo = connect_gloo(store)
+        return self.add_nccl(gloo, request or NcclRequest(), store.of_group(name, size), meet)
+
+    def add_nccl(
+        self, gloo: dist.ProcessGroup | LateGlooGroup, request: NcclRequest, store: dist.Store, meet: Meet
+    ) -> NcclGroup:
+        """Return an inner group that has NCCL for the members of `gloo`."""
         group_type = Nccl2Group if request.selects_nccl2 else NcclGroup
-        inner = group_type(self, group, request, store)
+        inner = group_type(self, gloo, request, store, meet)
         inner.attach_backend()
         self.groups.append(inner)
         return inner
@@ -145,8 +193,8 @@ class NcclFabric(GlooFabric):
         return [work for work in works if work is not None and not work.has_ended()]
 
     def is_held_up_locally(self) -> bool:
-        """Return whether NCCL is connecting, or the GPU has yet to reach the oldest collective. Selects the GPU."""
-        if self.is_connecting():
+        """Return whether a group is connecting, or the GPU has yet to reach the oldest collective. Selects the GPU."""
+        if self.is_connecting() or self._connecting_gloo:
             return True
         if self._launched:
             torch.cuda.set_device(self.device)

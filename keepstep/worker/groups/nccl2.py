@@ -23,9 +23,9 @@ import torch
 import torch.distributed as dist
 
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, NcclCall, NcclGroup
+from keepstep.worker.groups.cuda_group import LOADED_LIBRARIES, Meet, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
-from keepstep.worker.groups.gloo import BACKEND
+from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.process.error_origin import describe_setup_failure
 
 _NCCL_REVOKE_DEFAULT = 0
@@ -68,16 +68,18 @@ class Nccl2Group(NcclGroup):
     _work_type = Nccl2Work
 
     def __init__(
-        self, fabric: Communicators, group: dist.ProcessGroup, request: NcclRequest, store: dist.Store
+        self,
+        fabric: Communicators,
+        gloo: dist.ProcessGroup | LateGlooGroup,
+        request: NcclRequest,
+        store: dist.Store,
+        meet: Meet,
     ) -> None:
-        super().__init__(fabric, group, request, store)
+        super().__init__(fabric, gloo, request, store, meet)
         # PyTorch's own wrapper for this name cannot be used. It names a pair's communicator by how many the
         # process has created so far, on which a survivor and a replacement disagree.
         self._has_pair_communicators = request.name == "nccl-lazy"
         self._pairs: dict[int, Any] = {}  # backends by peer
-        self._gloo_group = (
-            group  # while this object lives, `gloo` keeps a forked child from freeing its backend
-        )
 
     def attach_backend(self) -> None:
         """Do nothing: the backend's constructor would wait for the peers."""
@@ -101,7 +103,7 @@ class Nccl2Group(NcclGroup):
 
     def _enqueue_on_pair(self, call: NcclCall) -> Any:
         tensors, peer, tag = call.arguments
-        rank = self._group.rank()
+        rank = self.gloo.rank()
         members = sorted({rank, peer})
         if peer not in self._pairs:
             name = f"nccl/{members[0]}-{members[-1]}"
@@ -117,17 +119,11 @@ class Nccl2Group(NcclGroup):
             call.work.backend = backend
 
     def _create_shared_backend(self) -> None:
-        rank = self._group.rank()
-        size = self._group.size()
+        rank = self.gloo.rank()
+        size = self.gloo.size()
         self.backend = self._create_backend("nccl", rank, size)
-        # Other threads may be using the present group for CPU tensors, and adding a backend is not thread-safe.
-        group = dist.ProcessGroup(self._store, rank, size)
-        cpu = torch.device("cpu")
-        group._register_backend(cpu, BACKEND.GLOO, self._group._get_backend(cpu))
-        group._set_default_backend(BACKEND.GLOO)
-        group.bound_device_id = self._fabric.device
-        group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
-        self._group = group
+        self._group.bound_device_id = self._fabric.device
+        self._register_nccl()
 
     def _create_backend(self, name: str, rank: int, size: int) -> Any:
         """Return a connected backend. Raises RuntimeError if the peers do not connect within the setup timeout."""

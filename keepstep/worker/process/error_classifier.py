@@ -54,9 +54,13 @@ def lost_peer(error: BaseException) -> str | None:
     return None
 
 
+# Marks the rejection of a call that was started late. A future may put its own text before it.
+REJECTED_CALL = "gloo has rejected the arguments: "
+
+
 def is_invalid_argument(error: BaseException) -> bool:
     """Whether a collective failed because of what the script passed to it."""
-    return ARGUMENT_TEXT.match(str(error)) is not None
+    return ARGUMENT_TEXT.match(str(error)) is not None or REJECTED_CALL in str(error)
 
 
 def is_hardware(error: BaseException) -> bool:

@@ -115,14 +115,16 @@ def connect_group(session: Session, group: Any) -> None:
     """Give one elastic group an inner group of the session's generation."""
     assert session.store is not None
     assert session.fabric is not None
-    with session.store.connecting(f"group/{group.short_key}", group.size()) as store:
-        inner = session.fabric.connect(
-            store,
-            group.getRank(),
-            group.size(),
-            timeouts.connect_timeout_s(session, group.registry.world_size),
-            group.nccl_request,
+    name = f"group/{group.short_key}"
+    limit_s = timeouts.connect_timeout_s(session, group.registry.world_size)
+    inner: Any
+    if isinstance(session.fabric, NcclFabric):
+        inner = session.fabric.add_group(
+            session.store, name, group.ranks, group.getRank(), limit_s, group.nccl_request
         )
+    else:
+        with session.store.connecting(name, group.size()) as store:
+            inner = session.fabric.connect(store, group.getRank(), group.size(), limit_s)
     group.connected(inner, session.segment.generation)
     if session.local_barrier is None:  # on a single node, the agent sees every rank's exit
         session.fabric.watch()

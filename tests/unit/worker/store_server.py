@@ -8,8 +8,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from keepstep.agent.store import GenerationStore, StoreSession
-from keepstep.wire.codec import encode
+from keepstep.agent.store import GenerationStore, StoreSession, encode_reply
 from keepstep.wire.framing import frame, read_frame
 from keepstep.worker.groups.store import AgentStore
 
@@ -30,7 +29,7 @@ class StoreServer:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()  # type: ignore[arg-type, return-value]
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        session = StoreSession(self._store, lambda reply: writer.write(frame(encode(reply))))
+        session = StoreSession(self._store, lambda reply: writer.write(frame(encode_reply(reply))))
         while (data := await read_frame(reader)) is not None:
             self.requests += 1
             session.received(data)

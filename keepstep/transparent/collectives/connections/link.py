@@ -102,44 +102,45 @@ class GenerationGroups:
             self.fabric.watch()
 
     def connect_in_background(self, spec: GroupSpec) -> None:
-        """Connect a group once all members have it. A replacement may only create it during the replay."""
+        """Add a group. A gloo group waits for its members, and a replacement may only create it during the replay."""
 
         def connect() -> None:
             try:
-                store = self.open_store()
-                self._connect(spec, store)
-                if not spec.uses_nccl:
-                    store.close()
+                self._connect(spec, self.store.reconnected())
             except Exception as error:  # the script would wait for the group forever
                 self.fail(f"group {spec.key[:100]}: {describe_setup_failure(error)}")
 
         threading.Thread(target=connect, name="keepstep-connect", daemon=True).start()
 
     def open_store(self) -> AgentStore:
-        """Return another connection to the store, for requests that block. Raises StoreAborted."""
+        """Return another connection to the store, for the script's own requests. Raises StoreAborted."""
         store = AgentStore(f"g{self.generation.number}/")
         with self._changed:
-            if self.is_closed:
-                raise StoreAborted("this generation is over")
+            self._check_open()
             self._stores.append(store)
         store.connect(self.session.directory.dial_store(self.generation))
         return store
 
+    def _check_open(self) -> None:
+        if self.is_closed:
+            raise StoreAborted("this generation is over")
+
     def _connect(self, spec: GroupSpec, store: AgentStore) -> None:
         name, ranks = channels.digest(spec.key), spec.ranks
         rank, size = ranks.index(self.rank), len(ranks)
-        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
-        store.set(f"arrived/{name}/{rank}", "1")
-        store.gather(f"arrived/{name}/", size, MAX_TIMEOUT_S)
-        with store.connecting(f"group/{name}", size) as prefixed:
-            limit_s = connect_timeout_s(self.session, len(self.generation.ranks))
-            if spec.uses_nccl:
-                inner = self.fabric.connect(prefixed, rank, size, limit_s, spec.nccl)
-            else:
-                inner = GlooFabric.connect(self.fabric, prefixed, rank, size, limit_s)
-                inner._register_backend(torch.device("cuda"), BACKEND.GLOO, inner._get_backend(_CPU))
-        if self.fabric.is_aborted:
-            self.fabric.abort()  # the first abort may have missed these connections
+        limit_s = connect_timeout_s(self.session, len(self.generation.ranks))
+        is_world = not self.inners
+        if is_world or not spec.uses_nccl:
+            # gloo has a short timeout to connect, and a rank may arrive late: after preparing data, for example.
+            store.meet({f"arrived/{name}": size}, MAX_TIMEOUT_S, self._check_open, discard=True)
+        inner: Any
+        if spec.uses_nccl:
+            assert isinstance(self.fabric, NcclFabric)
+            inner = self.fabric.add_group(store, f"group/{name}", ranks, rank, limit_s, spec.nccl)
+        else:
+            with store.connecting(f"group/{name}", size) as prefixed:
+                inner = self.fabric.connect(prefixed, rank, size, limit_s)
+            inner._register_backend(torch.device("cuda"), BACKEND.GLOO, inner._get_backend(_CPU))
         with self._changed:
             if not self.is_closed:
                 self._begin_recording(spec, rank)

@@ -19,7 +19,7 @@ from keepstep.worker.groups.gloo import GlooFabric
 def test_cpu_tensors_use_gloo() -> None:
     fabric = GlooFabric("127.0.0.1")
     group: Any = NcclGroup(
-        Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), NcclRequest(), dist.HashStore()
+        Mock(), fabric.connect(dist.HashStore(), 0, 1, 5.0), NcclRequest(), dist.HashStore(), Mock()
     )
     total = torch.ones(1)
     running = group.allreduce([total], dist.AllreduceOptions())

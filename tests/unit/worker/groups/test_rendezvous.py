@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 from array import array
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +21,8 @@ from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.gloo import GlooFabric, fold, unfold
 from keepstep.worker.groups.status import ScriptPlace
+from keepstep.worker.groups.store import AgentStore, StoreAborted
+from tests.support.waiting import wait_until
 from tests.unit.worker.store_server import StoreServer
 
 # One write and one gather for the members, and the same for gloo.
@@ -105,3 +109,40 @@ def test_gather_timeout_names_the_missing_member(agent: StoreServer) -> None:
     store.set("member/2", b"late")
     assert store.gather("member/", 4) == (b"here", b"here", b"late", b"here")
     store.close()
+
+
+def test_blocked_requests_do_not_delay_others_on_their_connection(agent: StoreServer) -> None:
+    store = agent.client()
+    values = [bytes([index % 2]) * 2000 for index in range(8)]  # equal ones share their encoding
+    with ThreadPoolExecutor(8) as pool:
+        replies = [pool.submit(store.get_within, str(index), 20) for index in range(8)]
+        wait_until(lambda: agent.requests == 8, 10)
+        for index in reversed(range(2, 8)):
+            store.set(str(index), values[index])
+            assert replies[index].result() == values[index]
+        store.close()
+        assert all(isinstance(reply.exception(), StoreAborted) for reply in replies[:2])
+
+
+def test_interrupted_meeting_leaves_the_connection_usable(agent: StoreServer) -> None:
+    store = agent.client()
+    with pytest.raises(ZeroDivisionError):
+        store.meet({"a": 2, "b": 2}, 20, lambda: 1 / 0)
+    store.meet({"b": 2, "a": 2}, 20)
+    with pytest.raises(TimeoutError, match="meet c: timed out"):
+        store.meet({"c": 2}, 0.01)
+    store.close()
+
+
+def test_lost_connection_is_replaced_until_the_store_is_aborted(agent: StoreServer) -> None:
+    store = AgentStore("g0/")
+    sockets: list[socket.socket] = []
+    store.connect(lambda register: sockets.append(agent.dial(register)) or sockets[-1])
+    assert store.reconnected() is store
+    sockets[0].shutdown(socket.SHUT_RDWR)
+    successor = store.reconnected()
+    assert successor.add("a", 1) == 1 and store.reconnected() is successor
+    store.close()
+    for call in (store.reconnected, successor.num_keys):
+        with pytest.raises(StoreAborted):
+            call()
