@@ -74,6 +74,15 @@ def test_survivor_whose_mirror_was_on_the_lost_node_stashes_its_tensors(
     assert mirrors == ["node0", "node2"]  # its own agent, and then its new mirror
 
 
+def test_replacements_read_the_stashes_of_replicas_on_other_nodes(tmp_path: Path) -> None:
+    job = JobDescription(
+        "sharded.py", ["hsdp", "10"], ranks=4, nodes=2, spares=2, environment={SHARD_LIMIT_VARIABLE: "0"}
+    )
+    outcome = check(tmp_path, job, [Kill(8, ranks=(0, 3), at="before clipping")])
+    sources = outcome.incidents[0]["rebuilt_from_mirrors"]
+    assert sources == {"0": "node1", "1": "node0", "2": "node1", "3": "node0"}, outcome.describe()
+
+
 @pytest.mark.parametrize("nodes", [1, 2], ids=["shared-memory", "several-connections"])
 def test_shards_with_large_entries_are_rebuilt(tmp_path: Path, nodes: int) -> None:
     job = JobDescription(
