@@ -39,9 +39,8 @@ Shape = tuple[int, ...]
 NOTES = "export"  # the key of `ExportNotes` in a part's `info`
 # Up to here the metadata names only PyTorch's own classes, as a restricted unpickler may require.
 MAX_PICKLED_CHUNKS = 100_000
-_PACKED_CHUNK = struct.Struct(
-    "III"
-)  # the numbers of its shape and its file, and its item; the digest follows
+# The numbers of a chunk's offsets, shape and file, its item, and its `content_digest`.
+_PACKED_CHUNK = struct.Struct("IIII32s")
 
 
 @dataclass
@@ -123,11 +122,12 @@ class _StorageColumns:
 class Export:
     """Collects the ranks' index entries, in the order of the ranks, and writes the metadata.
 
-    A training process does that for millions of chunks, so they are packed and share their equal values.
+    A training process does that for millions of chunks, so they are packed. As objects, they would take gigabytes,
+    and every full garbage collection would visit them all.
     """
 
     def __init__(self) -> None:
-        self._tensors: dict[KeyPath, dict[_Whole, dict[Shape, bytes]]] = {}
+        self._tensors: dict[KeyPath, dict[_Whole, bytearray]] = {}
         self._unsharded: set[tuple[KeyPath, str]] = set()  # with their digests
         self._values: list[Any] = []  # shapes, offsets and file names
         self._numbers: dict[Shape | str, int] = {}  # their positions in that list
@@ -148,11 +148,14 @@ class Export:
         whole = _Whole(position["mesh"], entry["dtype"], tuple(position["size"]))
         if 0 in shape and 0 not in whole.size:
             return  # an uneven split left nothing for this rank
-        chunks = self._tensors.setdefault(path, {}).setdefault(whole, {})
-        offsets = self._values[self._number(tuple(position["offsets"]))]
-        if offsets not in chunks:
-            numbers = _PACKED_CHUNK.pack(self._number(shape), self._number(entry["file"]), entry["item"])
-            chunks[offsets] = numbers + entry["digest"].encode()
+        chunk = _PACKED_CHUNK.pack(
+            self._number(tuple(position["offsets"])),
+            self._number(shape),
+            self._number(entry["file"]),
+            entry["item"],
+            entry["digest"].encode(),
+        )
+        self._tensors.setdefault(path, {}).setdefault(whole, bytearray()).extend(chunk)
 
     def _number(self, value: Shape | str) -> int:
         number = self._numbers.setdefault(value, len(self._values))
@@ -160,13 +163,13 @@ class Export:
             self._values.append(value)
         return number
 
-    def _unpack(self, packed: Mapping[Shape, bytes]) -> dict[Shape, _Chunk]:
-        chunks = {}
-        for offsets, data in packed.items():
-            shape, file, item = _PACKED_CHUNK.unpack_from(data)
-            chunks[offsets] = _Chunk(
-                self._values[shape], data[_PACKED_CHUNK.size :], self._values[file], item
-            )
+    def _unpack(self, packed: bytearray) -> dict[Shape, _Chunk]:
+        """Return the lowest rank's chunk at each offset."""
+        values = self._values
+        chunks: dict[Shape, _Chunk] = {}
+        for offsets, shape, file, item, digest in _PACKED_CHUNK.iter_unpack(packed):
+            if values[offsets] not in chunks:
+                chunks[values[offsets]] = _Chunk(values[shape], digest, values[file], item)
         return chunks
 
     @property
@@ -194,8 +197,8 @@ class Export:
                     yield (path if whole == first else (f"rank_{whole.owner}", *path)), whole, chunks
                     seen.add(content)
 
-    def write(self, path: Path, ranges: Mapping[str, Sequence[Range]]) -> None:
-        """Write the metadata file durably. `ranges` locates the tensors in each data file."""
+    def write(self, path: Path, ranges: Mapping[str, Sequence[int]]) -> None:
+        """Write the metadata file durably. `ranges` has the start and length of each tensor in turn, by data file."""
         tensors: dict[str, Any] = {}
         columns = _StorageColumns()
         box_of = functools.cache(_box)  # most tensors are split alike
@@ -209,7 +212,8 @@ class Export:
             boxes = [box_of(offsets, chunk.shape) for offsets, chunk in chunks.items()]
             tensors[name] = TensorStorageMetadata(properties, torch.Size(whole.size), boxes)
             for index, (offsets, chunk) in enumerate(chunks.items()):
-                columns.add(name, offsets, index, chunk.file, ranges[chunk.file][chunk.item])
+                start, length = ranges[chunk.file][2 * chunk.item : 2 * chunk.item + 2]
+                columns.add(name, offsets, index, chunk.file, (start, length))
         metadata = Metadata(
             state_dict_metadata=tensors,
             planner_data=paths,

@@ -6,8 +6,10 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
+import itertools
 import json
 import os
+from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +18,6 @@ from typing import Any
 import torch
 
 from keepstep.checkpoint import data_files, layout
-from keepstep.checkpoint.data_files import Range
 from keepstep.checkpoint.export import Export
 from keepstep.checkpoint.manifest import CheckpointError, CheckpointManifest, FileSum
 from keepstep.checkpoint.pieces import Piece, has_nan, on_host
@@ -25,6 +26,7 @@ FILE_BYTES = 256 << 20  # a data file is larger only if it holds a single tensor
 
 Buffer = bytes | bytearray | memoryview
 _SHARED = ("step", "lineage", "world_size", "mode")
+_ENTRY_KEYS = frozenset({"file", "item", "digest", "dtype", "shape", "paths", "position"})
 
 
 def complete_if_last(path: Path, world_size: int) -> None:
@@ -44,24 +46,21 @@ def complete_if_last(path: Path, world_size: int) -> None:
     export = Export()
     shared: dict[str, Any] = {}
     files: dict[str, FileSum] = {}
-    ranges: dict[str, list[Range]] = {}
-    # The files of different shards have mostly the same ranges, and there are millions in all.
-    shared_range = functools.cache(lambda start, length: (start, length))
+    ranges: dict[str, array[int]] = {}  # a large job has millions
     needed: set[str] = set()
     any_has_nan = False
     for rank in range(world_size):
         data = (path / layout.index_file(rank)).read_bytes()
-        index = json.loads(data)
+        index = json.loads(data, object_hook=functools.partial(_export_entry, export, rank))
         for key in _SHARED:
             if shared.setdefault(key, index[key]) != index[key]:
                 raise CheckpointError(f"rank {rank} saved {key} {index[key]}, but rank 0 saved {shared[key]}")
         files[layout.index_file(rank)] = _sum_of(data)
         for name, written in index["written"].items():
             files[name] = FileSum(written["bytes"], written["sha256"])
-            ranges[name] = [shared_range(*byte_range) for byte_range in written.get("ranges", [])]
-        needed.update(entry["file"] for entry in index["tensors"].values())
+            ranges[name] = array("Q", itertools.chain.from_iterable(written.get("ranges", ())))
+        needed.update(index["tensors"].values())
         any_has_nan |= index["has_nan"]
-        export.add(rank, index["tensors"].values())
     if missing := sorted(needed - files.keys()):
         raise CheckpointError(f"no rank finished writing {path / missing[0]}")
     export.write(path, ranges)
@@ -73,6 +72,17 @@ def complete_if_last(path: Path, world_size: int) -> None:
     )
     layout.write_atomically(path / layout.DRAFT, draft.encode())
     layout.sync(path)
+
+
+def _export_entry(export: Export, rank: int, parsed: dict[str, Any]) -> object:
+    """Export a tensor's entry as soon as it is parsed, and keep only its file's name.
+
+    Keeping each index's entries would start a full garbage collection of the training process every few ranks.
+    """
+    if parsed.keys() >= _ENTRY_KEYS and isinstance(parsed["item"], int):
+        export.add(rank, [parsed])
+        return parsed["file"]
+    return parsed
 
 
 def _sum_of(data: bytes) -> FileSum:

@@ -11,7 +11,7 @@ from keepstep.checkpoint import export
 from keepstep.checkpoint.export import Export
 
 RANKS, TENSORS = 64, 50
-RANGES = [(100 * item, 90) for item in range(TENSORS)]
+RANGES = range(2 * TENSORS)
 
 
 def write(folder, *, is_sharded):
@@ -30,7 +30,7 @@ def write(folder, *, is_sharded):
 
 @pytest.mark.parametrize(("is_sharded", "bytes_per_entry"), [(True, 400), (False, 100)])
 def test_memory_per_rank_and_tensor_is_small(tmp_path, monkeypatch, is_sharded, bytes_per_entry):
-    monkeypatch.setattr(export, "MAX_PICKLED_CHUNKS", 0, raising=False)
+    monkeypatch.setattr(export, "MAX_PICKLED_CHUNKS", 0)
     tracemalloc.start()
     try:
         write(tmp_path, is_sharded=is_sharded)
