@@ -20,6 +20,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks.support.commit_cpu import commit_cpu
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.drill_cpu import drill_cpu
+from benchmarks.support.history_cpu import history_cpu
 from benchmarks.support.sharded_recovery import sharded_recovery
 from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, TORCHRUN, SteppedJob, stepped_job
 
@@ -199,7 +200,7 @@ def main(options: Options) -> None:
         for length in lengths:
             figures |= gpt_steps(folder, size, length)
         if not options.quick:
-            figures |= commit_cpu(folder) | drill_cpu(folder)
+            figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
         figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)

@@ -14,6 +14,7 @@ import io
 import itertools
 import mmap
 import os
+import struct
 import sys
 import sysconfig
 import types
@@ -268,6 +269,47 @@ def same_items(sequence: Any, items: list[Any]) -> bool:
     size = ctypes.c_ssize_t.from_address(id(sequence) + 2 * _WORD)
     # Threads switch only at calls and loops, so none can resize the list between these reads and the comparison.
     return size.value == length and not compare(theirs.value, ours.value, length * _WORD)
+
+
+def holds_items_at(sequence: list[Any], start: int, items: list[Any]) -> bool:
+    """Like `same_items`, for the part of a list that begins at `start`."""
+    compare = _api("memcmp", ctypes.c_int, _SIZE, _SIZE, _SIZE)
+    theirs, ours, length = _word(id(sequence) + _ITEMS), _word(id(items) + _ITEMS), len(items)
+    size = ctypes.c_ssize_t.from_address(id(sequence) + 2 * _WORD)
+    return size.value >= start + length and not compare(
+        theirs.value + start * _WORD, ours.value, length * _WORD
+    )
+
+
+# Of a PyDictKeysObject: log2 of the bytes of its index, its kind, and its number of entries. The index and entries follow.
+_KEYS_HEADER = struct.Struct("9xBB13xq")
+_ENTRY_WORDS = {0: 3, 1: 2}  # by kind: hash, key and value, or no hash if all keys are strings
+
+
+def dict_entries(dictionary: dict[Any, Any], start: int, count: int) -> bytes | None:
+    """Return the memory of consecutive entries, or None if the dict has gaps, shares its keys or is too short."""
+    keys = _word(id(dictionary) + _DICT_VALUES - _WORD)
+    address = keys.value
+    header = (ctypes.c_char * _KEYS_HEADER.size).from_address(address)
+    # Another thread may resize the dict at any call, so no call is between a test of the address and its use.
+    if keys.value != address:
+        return None
+    fields = header.raw
+    log2_index_bytes, kind, length = _KEYS_HEADER.unpack(fields)
+    if kind not in _ENTRY_WORDS or not start + count <= length == dict.__len__(dictionary):
+        return None
+    entry_bytes = _ENTRY_WORDS[kind] * _WORD
+    first = address + _KEYS_HEADER.size + (1 << log2_index_bytes) + start * entry_bytes
+    entries = (ctypes.c_char * (count * entry_bytes)).from_address(first)
+    return entries.raw if keys.value == address and header.raw == fields else None
+
+
+def are_entries_of(entries: bytes, items: list[Any]) -> bool:
+    """Return whether a result of `dict_entries` refers to `items`, which are keys and values in turn."""
+    words = array("Q", entries)
+    if len(words) > len(items):
+        del words[::3]
+    return words.tobytes() == item_addresses(items)
 
 
 # ---- dict versions ------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import dataclasses
 import math
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from itertools import chain, count
 from typing import Any, NamedTuple
 
 import torch
@@ -19,7 +19,10 @@ import torch
 from keepstep.transparent.snapshot import Difference, Image, compare
 from keepstep.transparent.snapshot.images.comparison import Pair, alike, difference_at, pairs
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, is_inline, links
+from keepstep.transparent.snapshot.large_data.blocks import RecordForm, read_page
+from keepstep.transparent.snapshot.large_data.histories import HistoryState
 from keepstep.transparent.snapshot.large_data.pools import Content, loads, page_data
+from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import slot_of_region
 from keepstep.transparent.tensors.rebuild import MIRRORED
@@ -67,6 +70,7 @@ class _Snapshot:
         self.image = dataclasses.replace(image, table=dict(image.table))
         self.table, self.original = self.image.table, image.table
         self._rows = {} if tensors is None else tensors.rows
+        self._unused_keys = count(-1, -2)  # `restart` negates keys, which are even
 
     def row(self, description: Any) -> pages.StorageRow | None:
         """Return the content or the fingerprint of a storage, unless an optimizer holds it."""
@@ -83,6 +87,8 @@ class _Snapshot:
     def expand(self, key: int) -> None:
         """Write out the items of a large container, if they are plain values that the snapshot holds."""
         node = self.table[key]
+        if node.kind == "history":
+            self.expand_blocks(key, kept=0)
         if node.kind != "large":
             return
         head, columns = 2 + len(node.meta[1]), []
@@ -97,6 +103,44 @@ class _Snapshot:
             columns.append(items if positions is None else [items[position] for position in positions])
         children = [*node.children[:head], *chain.from_iterable(zip(*columns, strict=True))]
         self.table[key] = node._replace(kind="box", meta=node.meta[:3], children=children)
+
+    def blocks(self, key: int) -> list[HeapNode]:
+        """Return the blocks of a history."""
+        node = self.table[key]
+        children = node.children[2 + len(node.meta[1]) :][: HistoryState(*node.meta[3]).block_count]
+        return [self.table[block] for (block,) in children]
+
+    def expand_blocks(self, key: int, kept: int) -> None:
+        """Write out the items of a history's blocks, except for the first `kept` blocks."""
+        node, blocks = self.table[key], self.blocks(key)
+        items = [
+            item
+            for block in blocks[kept:]
+            for item in read_page(self.image.data[block.meta], block.children, self._add_box, self._add_value)
+        ]
+        head = 2 + len(node.meta[1])
+        children = [*node.children[: head + kept], *items, *node.children[head + len(blocks) :]]
+        if kept:
+            state = HistoryState(*node.meta[3])
+            state = state._replace(block_count=kept, sealed_items=state.sealed_items - len(items))
+            self.table[key] = node._replace(meta=(*node.meta[:3], tuple(state)), children=children)
+        else:
+            self.table[key] = node._replace(kind="box", meta=node.meta[:3], children=children)
+
+    def _add_box(self, form: str | RecordForm, values: list[Any]) -> Any:
+        if isinstance(form, RecordForm):
+            return self._add("box", form.name, (form.base, form.slots, None), values)
+        if form == "tuple" and is_inline(tuple(values)):
+            return tuple(values)
+        return self._add("box", f"builtins.{form}", (form, (), None), [None, None, *values])
+
+    def _add_value(self, pickled: bytes) -> list[int]:
+        return self._add("value", type_name(type(loads(pickled))), pickled, [])
+
+    def _add(self, kind: str, name: str, meta: Any, children: list[Any]) -> list[int]:
+        key = next(self._unused_keys)
+        self.table[key] = HeapNode(kind, name, meta, children, 0, None)
+        return [key]
 
     def remaining(self, key: int) -> list[Any] | None:
         """Return the items that an iterator over a list or tuple has yet to give, as children of a node."""
@@ -166,8 +210,13 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
     """Rewrite two alike nodes, so that they differ only if their objects do."""
     ours, theirs = a.table[pair.left], b.table[pair.right]
     sides = ((a, pair.left), (b, pair.right))
-    if ours.kind in BOXES and theirs.kind in BOXES:
-        if _pooled_form(a, ours) != _pooled_form(b, theirs):
+    if ours.kind == theirs.kind == "history":
+        blocks = zip(a.blocks(pair.left), b.blocks(pair.right), strict=False)
+        equal_blocks = [*(own.meta == other.meta for own, other in blocks), False].index(False)
+        for side, key in sides:
+            side.expand_blocks(key, kept=equal_blocks)
+    elif ours.kind in BOXES and theirs.kind in BOXES:
+        if ours.kind != theirs.kind or _pooled_form(a, ours) != _pooled_form(b, theirs):
             for side, key in sides:
                 side.expand(key)
     elif ours.kind != theirs.kind:

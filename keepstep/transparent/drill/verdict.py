@@ -114,7 +114,7 @@ def matters(
         return False
     if _PROGRESS_BAR.search(holder) or holder.startswith(_FLOAT_TYPES):
         return False
-    is_plain = difference.kind in ("box", "scope", "variables", "cell", "generator")
+    is_plain = difference.kind in ("block", "box", "history", "scope", "variables", "cell", "generator")
     if not is_plain and not (owners and difference.kind in (VALUES, "array")):
         return True
     name = _LAST_NAME.search(difference.path)

@@ -17,7 +17,7 @@ from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, Pair, alike, pairs, paths, routes
 from keepstep.transparent.snapshot.images.image import Image
-from keepstep.transparent.snapshot.images.nodes import HeapNode, has_address, is_address, links
+from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
@@ -167,7 +167,7 @@ class Builder:
                 KINDS[self._table[key].kind].fill(obj, self._table[key], self)
             except Exception:
                 # In a cycle a key may not be hashable yet. The second pass reports what is really wrong.
-                if self._table[key].kind not in ("box", "large"):
+                if self._table[key].kind not in BOXES:
                     self._fail(key)
         # This also undoes what constructors have done to their arguments, as `enumerate` does by calling `__iter__`.
         self.is_first_fill = False

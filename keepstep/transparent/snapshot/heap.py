@@ -62,6 +62,10 @@ _DATA = (
     "{names} could not be checked in full at every step, so a recent change on this rank may be lost. "
     "Keep constant data in tensors or read-only arrays"
 )
+_HISTORIES = (
+    "the old entries of {names} were too many to check at every step, and are assumed unchanged since their last "
+    "check. That holds if the script only appends"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,11 +95,20 @@ def assumptions_of(image: Image, is_assumed: Callable[[Any], bool], compiler_rea
         elif node.kind == "tensor" and not storages.isdisjoint(links(node)):
             guarded.add(key)
     found = paths(image.header.root, table.__getitem__, unguarded | guarded)
-    first, second = (sorted({found[key] for key in keys if key in found}) for keys in (unguarded, guarded))
+    appended = {key for key in unguarded if table[key].kind == "history"}
+    first, histories, second = (
+        sorted({found[key] for key in keys if key in found})
+        for keys in (unguarded - appended, appended, guarded)
+    )
     if len(second) > _MAX_SEPARATE_TENSORS:  # such as the weights of a frozen model
         second = sorted({_INNER_PART.sub("", path) for path in second})
-    reasons = [_DATA.format(names=list_names(first)) if first else "", compiler_reason]
-    return Assumptions((*first, *second), "; ".join(filter(None, reasons)))
+    reasons = [
+        _DATA.format(names=list_names(first)) if first else "",
+        _HISTORIES.format(names=list_names(histories)) if histories else "",
+        compiler_reason,
+    ]
+    old_entries = [f"the old entries of {path}" for path in histories]
+    return Assumptions((*first, *old_entries, *second), "; ".join(filter(None, reasons)))
 
 
 class Heap:
@@ -272,7 +285,8 @@ class Heap:
                 alive = walker.walk(root, births, between_phases)
                 self._root = id(root)
                 between_phases = None
-                if not (walker.problems and self._work_around_problems()):
+                has_released = capture.bulk.release_shared(walker.keys(), walker.added)
+                if not (has_released or (walker.problems and self._work_around_problems())):
                     break
         finally:
             capture.unread, capture.bulk.in_setup = dict, False

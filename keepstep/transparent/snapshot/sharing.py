@@ -20,7 +20,9 @@ from keepstep.transparent.snapshot.kinds.base import Scope
 
 _SHAREABLE = frozenset({str, bytes, tuple})
 # The children of other kinds are made for each description, so their addresses mean nothing.
-_RECORDED_KINDS = frozenset({"box", "cell", "function", "generator", "scope", "variables"})
+_RECORDED_KINDS = frozenset(
+    {"block", "box", "cell", "function", "generator", "history", "scope", "variables"}
+)
 _INTERNED = 1  # in place of an address
 _MAX_GUESSED_LENGTH = 64  # where no identity is recorded, a string up to this length is taken as interned
 _MAX_KNOWN_INTERNED = 4096

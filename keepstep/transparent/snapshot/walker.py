@@ -29,9 +29,10 @@ from keepstep.transparent.snapshot.kinds.base import (
     Scope,
     Validity,
 )
-from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
+from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_entry, reduce_record
 from keepstep.transparent.snapshot.kinds.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.large_data.bulk import LARGE, Bulk
+from keepstep.transparent.snapshot.large_data.histories import Histories
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
@@ -112,8 +113,9 @@ class HeapWalker:
     def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
         self._entries: dict[int, _Entry] = {}
         has_grown = functools.partial(_has_grown, self._entries)  # a method would make a reference cycle
+        histories = Histories(None if isolated else reduce_entry, self._entries)
         self.capture = CaptureContext(
-            storages, Bulk(None if isolated else reduce_record), isolated, has_grown
+            storages, Bulk(None if isolated else reduce_record, histories), isolated, has_grown
         )
         self.nodes = NodePages()
         self.number = 0

@@ -241,6 +241,8 @@ def essence_of(node: HeapNode) -> object:
         return None
     if node.kind in BOXES and node.meta[0] in ("set", "frozenset"):
         return node.meta[:2]  # the hashes of objects differ between processes
+    if node.kind == "history":
+        return node.meta[:3]
     if node.kind == "array" and node.meta[2] is not None:
         # NumPy chooses the strides that lead to no second item, and differently for each way to build an array.
         form, shape, strides, *rest = node.meta

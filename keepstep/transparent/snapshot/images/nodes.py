@@ -11,7 +11,7 @@ _MAX_INLINE_ITEMS, _MAX_INLINE_DEPTH = 16, 3
 _MIN_ADDRESS, _MAX_ADDRESS, _ALIGNMENT = 1 << 32, 1 << 48, 8
 
 #: Kinds that describe an object by its class, attributes, slots and items.
-BOXES = ("box", "large")
+BOXES = ("box", "history", "large")
 #: Kinds whose `meta` names their children.
 SCOPES = ("scope", "variables")
 #: The bases of the boxes whose items are keys and values in turn.
@@ -146,6 +146,11 @@ def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
     base, slots = node.meta[:2]
     labelled = dict(zip((("class",), ("attributes",), *slots), node.children, strict=False))
     items = node.children[2 + len(slots) :]
+    sealed_items = 0
+    if node.kind == "history":
+        block_count, sealed_items = node.meta[3][:2]
+        labelled.update((("part", i), block) for i, block in enumerate(items[:block_count]))
+        items = items[block_count:]
     if node.kind == "large":
         labelled.update((("part", i), pool) for i, pool in enumerate(items))
     elif base in ("set", "frozenset"):
@@ -163,7 +168,7 @@ def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
             else:
                 labelled["key", key] = value
     else:
-        labelled.update(enumerate(items))
+        labelled.update(enumerate(items, sealed_items))
     return labelled
 
 

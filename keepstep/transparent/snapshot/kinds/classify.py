@@ -21,7 +21,9 @@ from keepstep.transparent.snapshot.kinds import (
     tensors,
 )
 from keepstep.transparent.snapshot.kinds.base import Marker, ObjectKind, Scope
+from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.kinds.referents import has_hidden_items, is_autograd_node
+from keepstep.transparent.snapshot.large_data.blocks import HistoryBlock
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, UnpoolableError
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import per_class, type_name
@@ -34,12 +36,14 @@ _BOX = containers.Box()
 KINDS: dict[str, ObjectKind] = {
     "accumulator": accumulators.Accumulators(),
     "array": arrays.Arrays(),
+    "block": containers.Blocks(),
     "box": _BOX,
     "cell": functions.Cells(),
     "class": namespaces.Classes(),
     "code": functions.Code(),
     "function": functions.Functions(),
     "generator": functions.Generators(),
+    "history": _BOX,
     "large": _BOX,
     "local": native.Locals(),
     "marker": containers.Markers(),
@@ -77,6 +81,7 @@ _BY_TYPE: dict[Any, str] = {
     types.MethodType: "method",
     type(EMPTY): "marker",
     Marker: "marker",
+    HistoryBlock: "block",
     ItemPool: "pool",
     Scope: "scope",
 }
@@ -143,6 +148,13 @@ def fall_back_to_pickling(owner: object, part: object) -> bool:
         declare_types(Treatment.PICKLED, type_name(type(owner)))
         kind_of.cache_clear()  # type: ignore[attr-defined]
     return kind_for(owner) is KINDS["reduced"]
+
+
+def reduce_entry(obj: Any) -> Any:
+    """Like `reduce_record`, for a history's block, which would copy a singleton and delay a finalizer."""
+    if owning_global_of(obj) is not None or hasattr(type(obj), "__del__"):
+        raise UnpoolableError
+    return reduce_record(obj)
 
 
 def reduce_record(obj: Any) -> Any:

@@ -24,7 +24,9 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
+from keepstep.transparent.snapshot.large_data.blocks import HistoryBlock, decode_block
 from keepstep.transparent.snapshot.large_data.bulk import FULL_CHECKS, LARGE, Column, Tracked
+from keepstep.transparent.snapshot.large_data.histories import History, HistoryState
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, PickledChunk, loads, page_data
 from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
 
@@ -65,10 +67,13 @@ def restore_columns(
 class Box(ObjectKind):
     """An object that has a `InstanceLayout`. `meta` is (base, slot names, `InstanceLayout.shape`).
 
-    The items of a large one are columns, whose orders follow in `meta`.
+    The items of a large one are columns, whose orders follow in `meta`. Those of a history are its blocks and
+    then its newest items, and its `HistoryState` follows in `meta`.
     """
 
     def watches(self, obj: Any, capture: CaptureContext) -> bool:
+        if id(obj) in capture.bulk.histories.tracked:
+            return False
         return _layout(type(obj)).length(obj) < LARGE or id(obj) in capture.bulk.exact
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
@@ -80,6 +85,15 @@ class Box(ObjectKind):
         layout = _layout(cls)
         meta = (layout.base.__name__, layout.slot_names)
         head, owning_global = layout.head(obj), owning_global_of(obj)
+        if (history := capture.bulk.history_of(obj, layout)) is not None:
+            children = [*head, *history.blocks.values(), *history.items_from(history.sealed_items)]
+            return Description(
+                "history",
+                layout.name,
+                (*meta, None, tuple(history.state)),
+                children,
+                owning_global=owning_global,
+            )
         if not self.watches(obj, capture) and (tracked := _track(obj, layout, capture)) is not None:
             orders, pools, pages = describe_columns(tracked)
             large = (*meta, tracked.shape, orders)
@@ -115,7 +129,12 @@ class Box(ObjectKind):
             cpython.write_set_table(obj, _own_items(obj, layout, items), node.meta[2])
         # The next capture must describe the object in the same way.
         restore.bulk.forget({id(obj)})
-        if columns:
+        if node.kind == "history":
+            if not restore.is_first_fill:
+                state = HistoryState(*node.meta[3])
+                blocks = restore.values(node.children[2 + len(node.meta[1]) :][: state.block_count])
+                restore.bulk.histories.restore(History(obj, layout), state, blocks)
+        elif columns:
             restore.bulk.tracked[id(obj)] = Tracked(columns, shape=node.meta[2])
         elif layout.length(obj) >= LARGE:
             restore.bulk.exact.add(id(obj))
@@ -142,7 +161,8 @@ def _track(obj: Any, layout: InstanceLayout, capture: CaptureContext) -> Tracked
     if tracked is not None and layout.is_set and cpython.same_items(items, tracked.columns[0].items):
         return tracked
     sequences = [items[::2], items[1::2]] if layout.is_mapping else [items]
-    tracked = capture.bulk.track(id(obj), sequences, has_grown=capture.has_grown(id(obj)))
+    has_grown = capture.has_grown(id(obj)) or id(obj) in capture.bulk.histories.rejected
+    tracked = capture.bulk.track(id(obj), sequences, has_grown=has_grown)
     if tracked is not None:
         tracked.version = version
         # A replacement has built a large set of the first capture in the same way.
@@ -154,10 +174,27 @@ def _items(node: HeapNode, restore: RestoreContext) -> tuple[list[Any], list[Col
     children = node.children[2 + len(node.meta[1]) :]
     if node.kind == "box":
         return restore.values(children), []
+    if node.kind == "history":
+        values, count = restore.values(children), HistoryState(*node.meta[3]).block_count
+        return [*chain.from_iterable(block.items for block in values[:count]), *values[count:]], []
     columns = restore_columns(node.meta[3], children, restore)
     if len(columns) == 1:
         return columns[0].items, columns
     return list(chain.from_iterable(zip(columns[0].items, columns[1].items, strict=True))), columns
+
+
+class Blocks(ObjectKind):
+    """A `HistoryBlock`. `meta` is the digest of its page."""
+
+    def describe(self, obj: HistoryBlock, capture: CaptureContext) -> Description:
+        digest = obj.page[1 : 1 + DIGEST_BYTES]
+        return Description("block", "entries", digest, obj.children, Validity.PINNED, pages=(obj.page,))
+
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> HistoryBlock:
+        assert restore.bulk.reducer is not None
+        return decode_block(
+            restore.image.data[node.meta], restore.values(node.children), restore.bulk.reducer
+        )
 
 
 class Pooled(ObjectKind):

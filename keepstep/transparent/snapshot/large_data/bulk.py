@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.large_data.histories import Histories, History
 from keepstep.transparent.snapshot.large_data.pools import (
     Content,
     ItemPool,
@@ -26,6 +27,7 @@ from keepstep.transparent.snapshot.large_data.pools import (
     flat_pool,
     record_pool,
 )
+from keepstep.transparent.snapshot.layout import InstanceLayout
 
 #: Containers with fewer items are always walked.
 LARGE = 1024
@@ -34,6 +36,9 @@ _MAX_FLAT_DEPTH = 4
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
 _CHECK_S, _CHECK_SHARE = 0.001, 0.01  # for whole checks: per capture, plus a share of the time since the last
+_HISTORY_CHECK_S = (
+    0.00025  # in place of `_CHECK_S`. Histories have their own allowance, which pools cannot use up.
+)
 _ROTATION_BYTES_PER_CAPTURE = 32 << 10
 # Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
 _MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20
@@ -96,7 +101,8 @@ class Bulk:
         unstored: How many later pools were too large to be stored.
     """
 
-    def __init__(self, reducer: Reducer | None) -> None:
+    def __init__(self, reducer: Reducer | None, histories: Histories) -> None:
+        self.histories = histories
         self.tracked: dict[int, Tracked] = {}
         self.exact: set[int] = set()
         self.in_setup = True
@@ -119,9 +125,30 @@ class Bulk:
         return list({id(pool): pool for pool in pools if pool.content in contents}.values())
 
     def forget(self, keys: set[int]) -> None:
+        self.histories.forget(keys)
         self.exact -= keys
         for key in self.tracked.keys() & keys:
             del self.tracked[key]
+
+    def history_of(self, container: Any, layout: InstanceLayout) -> History | None:
+        """Return the container as a history that is up to date, or None if it is none."""
+        key = id(container)
+        if layout.length(container) < LARGE:
+            if key in self.histories.tracked:
+                self.histories.forget({key})
+            return None
+        # A history is stored whole, which a large corpus must not be because it has gained an item.
+        pools = [column.pool for column in self.tracked[key].columns] if key in self.tracked else []
+        if any(pool.content is Content.FLAT and pool.size > _MAX_STORED_BYTES for pool in pools):
+            return None
+        if (history := self.histories.follow(container, layout)) is not None:
+            self.tracked.pop(key, None)
+            self.exact.discard(key)
+        return history
+
+    def release_shared(self, keys: Set[int], added: set[int]) -> bool:
+        """See `Histories.release_shared`."""
+        return self.histories.release_shared(keys, added, self.pools(Content.RECORDS))
 
     def track(self, key: int, sequences: list[list[Any]], *, has_grown: bool) -> Tracked | None:
         """Return the container's columns, or None if it must be walked.
@@ -186,8 +213,9 @@ class Bulk:
 
     def check_some(self) -> list[int]:
         """Check whole what the step's time allows, and a part of the rest. Returns the containers that changed late."""
-        allowance_s = _CHECK_S + _CHECK_SHARE * (time.perf_counter() - self._checked_s)
-        late: list[int] = []
+        share_s = _CHECK_SHARE * (time.perf_counter() - self._checked_s)
+        late = self.histories.check_some(_HISTORY_CHECK_S + share_s)
+        allowance_s = _CHECK_S + share_s
         rest: list[ItemPool] = []
         for pool in sorted(self._presumed_constant(), key=lambda pool: pool.cost_s):
             if pool.checks or pool.cost_s <= allowance_s:
@@ -227,11 +255,11 @@ class Bulk:
     def check_all(self) -> list[int]:
         """Check the pools that the last capture has not checked whole. Returns the containers that have changed."""
         unchecked = [pool for pool in self._presumed_constant() if not pool.is_checked]
-        return [key for pool in unchecked for key in self._follow_changes(pool)]
+        return [key for pool in unchecked for key in self._follow_changes(pool)] + self.histories.check_all()
 
     def unchecked(self) -> tuple[int, ...]:
         """Return the containers that the last capture has assumed to be what their digests say."""
-        return tuple(
+        return tuple(self.histories.unchecked()) + tuple(
             key
             for key, tracked in self.tracked.items()
             if any(not column.pool.is_checked or column.pool.is_truncated for column in tracked.columns)

@@ -70,11 +70,15 @@ class RecordGuard:
 
     It keeps the objects alive, so their memory stays valid and their addresses are not reused.
 
+    Args:
+        is_deep: Also watch the objects within the items.
+
     Raises:
         UnguardableError: If there can be no guard for these items.
     """
 
-    def __init__(self, items: Sequence[Any], reducer: Callable[[Any], Any]) -> None:
+    def __init__(self, items: Sequence[Any], reducer: Callable[[Any], Any], *, is_deep: bool = True) -> None:
+        self._is_deep = is_deep
         self._reducer = reducer
         self._kept: list[Any] = []
         self._tensors: list[Any] = []
@@ -118,7 +122,7 @@ class RecordGuard:
                 below += self._add_instances(
                     cls, list(compress(level, map(operator.is_, classes, repeat(cls))))
                 )
-            level = below
+            level = below if self._is_deep else []
 
     def _add_instances(self, cls: Any, objects: list[Any]) -> list[Any]:
         """Watch objects of one class, and return what they hold."""
