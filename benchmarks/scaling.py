@@ -2,7 +2,8 @@
 
 Both run as real commands, so Python's startup is included. Times are CPU seconds, the least of a few runs. The
 trace has the published Llama 3 causes and rate and is ten times as long. The ledger is written by the real
-controller in virtual time, with three policy notes per incident.
+controller in virtual time, with three policy notes per incident. `support/report_memory.py` adds the peak memory of
+`keepstep report`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.report_memory import report_memory
 from keepstep.core.actions import Action, Persist
 from keepstep.core.events import SignalSeen, StopRequested
 from keepstep.ledger.store import Ledger
@@ -33,6 +35,7 @@ GPUS, FAILURES, FAILURES_PER_H = 64, 419, 419 / (54 * 24)
 INCIDENTS, NOTES_PER_INCIDENT, INCIDENT_INTERVAL_S = 500, 3, 3600.0
 LEDGER_START_S = 1_704_067_200  # 2024-01-01
 LIMIT_S = 600.0
+QUICK_RANKS = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +138,9 @@ def measure(subject: Subject, size: int, runs: int) -> float:
 
 def main(options: Options) -> None:
     runs = 1 if options.quick else 3
-    figures: dict[str, float] = {}
+    # First, because a child's peak memory is at least that of this process. The peak does not depend on the ranks.
+    figures = report_memory(QUICK_RANKS) if options.quick else report_memory()
+    print(table(("figure", "value"), list(figures.items())))
     rows = []
     for subject in SUBJECTS:
         small_s, large_s = (measure(subject, size, runs) for size in (subject.size, FACTOR * subject.size))

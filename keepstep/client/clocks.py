@@ -108,7 +108,7 @@ class Corrector:
 def worker_nodes(run: RunDirectory) -> dict[int, str]:
     """Return the node of every worker that the job has had, which says whose clock stamped its reports."""
     with LedgerReader(run.ledger) as reader:
-        notes = (entry.value() for entry in reader.entries() if entry.kind == "note")
+        notes = (entry.value() for entry in reader.stream() if entry.kind == "note")
         return {note["worker"]: note["node"] for note in notes if note.get("about") == "worker"}
 
 

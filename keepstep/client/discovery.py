@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
@@ -19,7 +19,7 @@ from keepstep.ledger.store import LedgerEntry
 CALL_TIMEOUT_S = 2.0
 
 
-def quorum_from_ledger(entries: Sequence[LedgerEntry]) -> Quorum:
+def quorum_from_ledger(entries: Iterable[LedgerEntry]) -> Quorum:
     """Rebuild the failover membership from ledger entries."""
     quorum = Quorum()
     for entry in entries:
@@ -29,7 +29,7 @@ def quorum_from_ledger(entries: Sequence[LedgerEntry]) -> Quorum:
     return quorum
 
 
-def peers_from_ledger(entries: Sequence[LedgerEntry]) -> dict[str, str]:
+def peers_from_ledger(entries: Iterable[LedgerEntry]) -> dict[str, str]:
     """Return each agent's listening address by node, from ledger entries."""
     found = {}
     for entry in entries:
@@ -39,7 +39,7 @@ def peers_from_ledger(entries: Sequence[LedgerEntry]) -> dict[str, str]:
     return found
 
 
-def failover_status(run: RunDirectory, entries: Sequence[LedgerEntry]) -> dict[str, Any]:
+def failover_status(run: RunDirectory, entries: Iterable[LedgerEntry]) -> dict[str, Any]:
     """Return the failover fields of the status of an unresponsive controller.
 
     `fields` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
@@ -60,7 +60,7 @@ def failover_status(run: RunDirectory, entries: Sequence[LedgerEntry]) -> dict[s
 
 
 def successor_from_ledger(
-    entries: Sequence[LedgerEntry], quorum: Quorum, job: str, trust: Credentials
+    entries: Iterable[LedgerEntry], quorum: Quorum, job: str, trust: Credentials
 ) -> ControllerMoved | None:
     """Ask the followers listed in a ledger for a newer controller."""
     peers = peers_from_ledger(entries)

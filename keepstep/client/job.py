@@ -9,7 +9,7 @@ import http.client
 import json
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run
 from keepstep.ledger.status import past_status
-from keepstep.ledger.store import LedgerEntry, LedgerReader
+from keepstep.ledger.store import LedgerEntry, StoredEntries
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20
@@ -204,7 +204,7 @@ def replicas_of(job: Job) -> dict[str, Any]:
     return {**past_replicas((entry.kind, entry.value()) for entry in entries), "live": False}
 
 
-def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[LedgerEntry], str | None]:
+def _query_or_read(job: Job, path: str) -> tuple[Any, Iterable[LedgerEntry], str | None]:
     """Query the controller, and fall back to the ledger.
 
     Returns `(response, (), None)`, or `(None, ledger entries, reason)`. The reason says why a controller that
@@ -224,8 +224,7 @@ def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[LedgerEntry], str
             # It is exiting or unreachable, or its PID was reused. Fall back to the ledger.
             silence = str(error) + (f" (it was started on {address.host})" if address.host else "")
     assert isinstance(job, RunDirectory)
-    with LedgerReader(job.ledger) as reader:
-        return None, tuple(reader.entries()), silence
+    return None, StoredEntries(job.ledger), silence
 
 
 def watch_status(job: Job, most: int | None, warn: Warn) -> Iterator[dict[str, Any]]:

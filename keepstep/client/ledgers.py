@@ -12,14 +12,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from keepstep.controller.verify_ledger import GENESIS, first_flaw
 from keepstep.core.accounting.guarantee import format_utc
 from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.times import readings
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
-from keepstep.ledger.store import LedgerEntry, LedgerReader, row_of
+from keepstep.ledger.store import ChainVerification, LedgerEntry, LedgerReader
 
 NAME = "ledger.sqlite"
 
@@ -29,7 +28,8 @@ class _Copy:
     """What the report keeps of one ledger file. `content` is a digest of its incidents without their times."""
 
     path: Path
-    hashes: Sequence[str]
+    first_hash: str
+    chain: ChainVerification
     term: int
     content: bytes
     history: JobHistory
@@ -84,17 +84,17 @@ def _below(folder: Path) -> list[Path]:
     return found
 
 
-def verified_entries(path: Path, heads: Sequence[str] = ()) -> list[LedgerEntry]:
-    """Return the entries of a ledger whose chain holds and contains `heads`. Raises KeepstepError."""
+@contextlib.contextmanager
+def verified(path: Path, heads: Sequence[str] = ()) -> Iterator[tuple[LedgerReader, ChainVerification]]:
+    """Open a ledger whose chain holds and contains `heads`. The reader sees just that chain. Raises KeepstepError."""
     try:
-        with LedgerReader(path) as reader:
-            entries, head = reader.snapshot()
-        flaw = first_flaw([row_of(entry) for entry in entries], head, heads)
+        with LedgerReader(path) as reader, reader.frozen():
+            chain = reader.verify(heads)
+            if chain.flaw is not None:
+                raise KeepstepError(f"{path}: {chain.flaw}")
+            yield reader, chain
     except MemoryError:
         raise KeepstepError(f"{path} does not fit in this process's memory: raise the limit") from None
-    if flaw is not None:
-        raise KeepstepError(f"{path}: {flaw}")
-    return entries
 
 
 def history_of(
@@ -135,8 +135,8 @@ def read_all(
     chains: dict[str, _Copy] = {}
     for path in paths:
         if (found := _read(path, as_of_s, advance)) is not None:
-            known = chains.get(found.hashes[0])
-            chains[found.hashes[0]] = found if known is None else _newer_copy(known, found)
+            known = chains.get(found.first_hash)
+            chains[found.first_hash] = found if known is None else _newer_copy(known, found)
     first_with: dict[bytes, int] = {}
     summaries = []
     for place, copy in enumerate(chains.values()):
@@ -145,8 +145,8 @@ def read_all(
             {
                 "path": str(copy.path),
                 "job": copy.history.job,
-                "entries": len(copy.hashes),
-                "head": copy.hashes[-1],
+                "entries": copy.chain.entries,
+                "head": copy.chain.head,
                 "from": format_utc(copy.history.begun_s),
                 "to": format_utc(copy.history.last_s),
                 "ended": copy.history.ended,
@@ -160,25 +160,30 @@ def read_all(
 def _read(path: Path, as_of_s: float, advance: Callable[[int], None]) -> _Copy | None:
     """Verify and read one ledger. Returns None if it is empty."""
     gone = _controller_gone(path)  # first, or a job that ends in between would look lost
-    entries, size = verified_entries(path), size_bytes(path)
-    if not entries:
-        advance(size)
-        return None
+    size = size_bytes(path)
+    with verified(path) as (reader, chain):
+        if not chain.entries:
+            advance(size)
+            return None
 
-    def with_progress() -> Iterator[LedgerEntry]:
-        for done, entry in enumerate(entries):
-            yield entry
-            advance(size * (done + 1) // len(entries) - size * done // len(entries))
+        def with_progress() -> Iterator[LedgerEntry]:
+            for done, entry in enumerate(reader.stream()):
+                yield entry
+                advance(size * (done + 1) // chain.entries - size * done // chain.entries)
 
-    history = history_of(path, with_progress(), controller_gone=gone, as_of_s=as_of_s)
-    incidents = "".join(str(entry.body) for entry in entries if entry.kind == "incident_closed")
-    return _Copy(
-        path=path,
-        hashes=[entry.hash for entry in entries],
-        term=_term(entries),
-        content=hashlib.sha256(incidents.encode()).digest() if incidents else b"",
-        history=history,
-    )
+        history = history_of(path, with_progress(), controller_gone=gone, as_of_s=as_of_s)
+        content = b""
+        for entry in reader.stream():
+            if entry.kind == "incident_closed":
+                content = hashlib.sha256(content + str(entry.body).encode()).digest()
+        return _Copy(
+            path=path,
+            first_hash=next(reader.stream()).hash,
+            chain=chain,
+            term=_term(reader.stream()),
+            content=content,
+            history=history,
+        )
 
 
 def _controller_gone(path: Path) -> bool:
@@ -200,8 +205,10 @@ def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
     no effect, and the new controller does not have them.
     """
     # Of two equal copies, the one beside a running controller knows that the job is not lost.
-    shorter, longer = sorted((found, known), key=lambda copy: (len(copy.hashes), not copy.history.lost))
-    if longer.hashes[len(shorter.hashes) - 1] == shorter.hashes[-1]:
+    shorter, longer = sorted((found, known), key=lambda copy: (copy.chain.entries, not copy.history.lost))
+    with LedgerReader(longer.path) as reader, reader.frozen():
+        shared = next(reader.stream(after=shorter.chain.entries - 1), None)
+    if shared is not None and shared.hash == shorter.chain.head:
         return longer
     if known.term == found.term:
         raise KeepstepError(
@@ -211,7 +218,7 @@ def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
     return max(known, found, key=lambda copy: copy.term)
 
 
-def _term(entries: Sequence[LedgerEntry]) -> int:
+def _term(entries: Iterable[LedgerEntry]) -> int:
     """Return the term of the last controller that wrote. Each failover increases it."""
     notes = (entry for entry in entries if entry.kind == "note" and '"term":' in entry.body)
     return max((int(entry.value().get("term", 1)) for entry in notes), default=1)
@@ -220,11 +227,10 @@ def _term(entries: Sequence[LedgerEntry]) -> int:
 def verify_and_summarize(place: Path, heads: Sequence[str], public_key: Path | None) -> list[str]:
     """Verify a ledger and return the lines of a summary. Raises KeepstepError for the first flaw."""
     path = ledger_at(place)
-    entries = verified_entries(path, [head.strip().lower() for head in heads])
-    head = entries[-1].hash if entries else GENESIS
-    summary = [f"{path}: {len(entries)} entries, hash chain verified, head {head}"]
-    if public_key is not None:
-        from keepstep.ledger.signing import check_signatures
+    with verified(path, [head.strip().lower() for head in heads]) as (reader, chain):
+        summary = [f"{path}: {chain.entries} entries, hash chain verified, head {chain.head}"]
+        if public_key is not None:
+            from keepstep.ledger.signing import check_signatures
 
-        summary.append(check_signatures(entries, public_key))
+            summary.append(check_signatures(reader.stream(), public_key))
     return summary

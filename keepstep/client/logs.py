@@ -43,7 +43,7 @@ def nodes_in_ledger(run: RunDirectory) -> dict[str, bool]:
     here = set(workers_with_logs(run.path))
     nodes: dict[str, bool] = {}
     with LedgerReader(run.ledger) as reader:
-        for entry in reader.entries():
+        for entry in reader.stream():
             if entry.kind == "note" and (note := entry.value()).get("about") == "worker":
                 nodes[note["node"]] = nodes.get(note["node"], False) or note["worker"] in here
     return nodes

@@ -24,7 +24,7 @@ def entry_hash(*entry: object) -> str:
     return hashlib.sha256(json.dumps(entry, separators=(",", ":"), default=str).encode("ascii")).hexdigest()
 
 
-def first_flaw(entries: list[Row], head: tuple[int, str], heads: Sequence[str] = ()) -> str | None:
+def first_flaw(entries: Sequence[Row], head: tuple[int, str], heads: Sequence[str] = ()) -> str | None:
     """Describe the first invalid row of `entries`, or return None. `head` is (sequence, hash)."""
     previous = GENESIS
     for place, (sequence, time_ns, kind, body, before, digest) in enumerate(entries, 1):

@@ -104,6 +104,13 @@ def notes(stats: RunStats) -> list[str]:
             f"The reports of rank {ranks} are missing: pass the run directories of other nodes with "
             "--reports."
         )
+    if stats.cut_ranks:
+        found.append(
+            f"Only the newest reports of {counted(len(stats.cut_ranks), 'rank')} were kept, so earlier steps "
+            "are sampled from any other ranks."
+        )
+    if stats.first_step and (stats.is_cut or stats.cut_ranks):
+        found.append(f"Goodput, times and losses cover the steps from {stats.first_step:,} on.")
     if changed := (stats.status.get("checkpoints") or {}).get("changed"):
         listed = "; ".join(changed["changes"]) + ("; and more" if changed["truncated"] else "")
         found.append(f"From step {changed['step']} on, this is no longer the same run: {listed}.")

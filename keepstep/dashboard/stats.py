@@ -11,13 +11,11 @@ import numpy as np
 
 from keepstep.client.step_reports import RunReports
 from keepstep.core.state.incident import RESIZE, loss_is_upper_bound
+from keepstep.dashboard.step_rows import STEP_ROW, StepTotals, step_row
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
 WARMUP_STEPS = 4  # the first steps build buckets, caches and compiled code
-STEP_ROW = np.dtype(
-    [("step", "i8"), ("generation", "i4"), ("time_s", "f8"), ("loss", "f8"), ("has_loss", "?")]
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +59,9 @@ class RunStats:
     clock_notes: Sequence[str] = ()
     # Above 1, `losses` and `step_times_s` hold merged points, keyed by their first step.
     steps_per_point: int = 1
+    first_step: int = 0
+    is_cut: bool = False  # whether earlier steps were too many to be counted
+    cut_ranks: Sequence[int] = ()  # those whose oldest reports were dropped
 
     @property
     def goodput(self) -> float | None:
@@ -78,11 +79,6 @@ class RunStats:
 def is_starting(status: Mapping[str, Any]) -> bool:
     """Return whether the job is alive and has not begun to train."""
     return status.get("state") in ("setup", "waiting") and not status.get("step")
-
-
-def step_row(step: int, generation: int, time_s: float, loss: float | None) -> tuple[float, ...]:
-    """Return one report as a row of `STEP_ROW`."""
-    return step, generation, time_s, math.nan if loss is None else loss, loss is not None
 
 
 def compute_stats(
@@ -106,7 +102,7 @@ def compute_stats(
 def stats_of_rows(
     status: Mapping[str, Any],
     incidents: Sequence[Mapping[str, Any]],
-    rows_by_rank: Sequence[np.ndarray],
+    rows_by_rank: Iterable[np.ndarray],
     now_s: float,
     *,
     missing_ranks: Sequence[int] = (),
@@ -117,8 +113,10 @@ def stats_of_rows(
     With `max_points`, neighbouring steps of the curves are merged. The other figures use every step.
     """
     started_s = status.get("started_s")
-    rows_by_rank = [_numbered_across_resizes(rows, incidents) for rows in rows_by_rank if len(rows)]
-    if not rows_by_rank:
+    totals = StepTotals()
+    for rows in filter(len, rows_by_rank):
+        totals.add(_numbered_across_resizes(rows, incidents))
+    if not len(totals.rows):
         if is_starting(status):
             return RunStats(status=status, incidents=incidents)
         span_s = 0.0 if started_s is None else (status.get("ended_s") or now_s) - started_s
@@ -126,30 +124,32 @@ def stats_of_rows(
         return RunStats(
             status=status, incidents=incidents, span_s=span_s, lost_to_incidents_s=min(stalled_s, span_s)
         )
-    begun_s = min(float(rows["time_s"].min()) for rows in rows_by_rank)
-    counted = np.concatenate([_last_of_each_step(rows) for rows in rows_by_rank])
-    steps, places = np.unique(counted["step"], return_inverse=True)
+    rows = totals.rows
+    steps = rows["step"]
+    begun_s = totals.begun_s
     # A step ends when the last rank reports it. The first starts at the earliest report, in case of a restart.
-    ends_s = np.full(len(steps), begun_s)
-    np.maximum.at(ends_s, places, counted["time_s"])
-    edges_s = np.maximum.accumulate(np.concatenate([[begun_s], ends_s]))
+    edges_s = np.maximum.accumulate(np.concatenate([[begun_s], rows["end_s"]]))
     times_s = np.diff(edges_s)
     median_step_s = float(np.median(times_s[1:])) if len(steps) > 1 else 0.0
     stalls = _stalls(steps, edges_s, median_step_s, _delayed_steps(steps, edges_s, incidents, now_s))
 
     width = 1 if max_points is None else math.ceil(len(steps) / max_points)
-    point_of = steps[np.arange(len(steps)) // width * width]
-    first = int(times_s[0] <= median_step_s)  # if so, it is only the skew between the ranks
-    step_times = _spreads(point_of[first:], times_s[first:])
-    finite = np.isfinite(counted["loss"])
+    points = steps[::width]
+    if times_s[0] <= median_step_s:  # it is only the skew between the ranks
+        times_s[0] = np.nan
+    step_times = _spreads(
+        points, width, lows=times_s, highs=times_s, sums=np.nan_to_num(times_s), counts=~np.isnan(times_s)
+    )
     # The step that an open incident delays has no report yet.
     halted = status.get("state") in ("recovering", "waiting")
     halted_s = max(0.0, now_s - float(edges_s[-1]) - median_step_s) if halted else 0.0
     return RunStats(
         status=status,
         incidents=incidents,
-        losses=_spreads(point_of[places][finite], counted["loss"][finite]),
-        non_finite_steps=len(np.unique(places[counted["has_loss"] & ~finite])),
+        losses=_spreads(
+            points, width, lows=rows["low"], highs=rows["high"], sums=rows["sum"], counts=rows["count"]
+        ),
+        non_finite_steps=int(rows["is_non_finite"].sum()),
         step_times_s={step: spread.mean for step, spread in step_times.items()},
         step_time_spreads=step_times,
         median_step_s=median_step_s,
@@ -160,6 +160,8 @@ def stats_of_rows(
         lost_to_incidents_s=halted_s + sum(stall.lost_s for stall in stalls if stall.incidents),
         lost_otherwise_s=sum(stall.lost_s for stall in stalls if not stall.incidents),
         steps_per_point=width,
+        first_step=int(steps[0]),
+        is_cut=totals.is_cut,
     )
 
 
@@ -172,18 +174,23 @@ def _numbered_across_resizes(rows: np.ndarray, incidents: Sequence[Mapping[str, 
     return rows
 
 
-def _last_of_each_step(rows: np.ndarray) -> np.ndarray:
-    newest_first = rows[::-1]
-    return newest_first[np.unique(newest_first["step"], return_index=True)[1]]
-
-
-def _spreads(steps: np.ndarray, values: np.ndarray) -> dict[int, Spread]:
-    """Return the spread of the values that belong to each step."""
-    keys, places, counts = np.unique(steps, return_inverse=True, return_counts=True)
-    lows, highs = np.full(len(keys), np.inf), np.full(len(keys), -np.inf)
-    np.minimum.at(lows, places, values)
-    np.maximum.at(highs, places, values)
-    means = np.bincount(places, values) / counts
+def _spreads(
+    points: np.ndarray,
+    width: int,
+    *,
+    lows: np.ndarray,
+    highs: np.ndarray,
+    sums: np.ndarray,
+    counts: np.ndarray,
+) -> dict[int, Spread]:
+    """Merge every `width` steps into one of `points`. A step without values has NaN or infinite extremes."""
+    starts = np.arange(0, len(counts), width)
+    counts = np.add.reduceat(counts, starts, dtype=np.int64)
+    has_values = counts > 0
+    keys = points[has_values]
+    lows = np.fmin.reduceat(lows, starts)[has_values]
+    highs = np.fmax.reduceat(highs, starts)[has_values]
+    means = np.add.reduceat(sums, starts)[has_values] / counts[has_values]
     return {
         step: Spread(low=low, mean=mean, high=high)
         for step, low, mean, high in zip(*(one.tolist() for one in (keys, lows, means, highs)), strict=True)

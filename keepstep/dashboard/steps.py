@@ -16,15 +16,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-import numpy as np
-
 from keepstep.client.clocks import Corrector, worker_nodes
 from keepstep.client.job import RequestFailed, get_json, rows_by_rank
-from keepstep.client.report_files import parse_entry
-from keepstep.core.types import BACKWARD_LOSS_KEY
+from keepstep.core.retention import SAMPLED_RANKS, sample
 from keepstep.dashboard.follower import JobStatus
-from keepstep.dashboard.stats import STEP_ROW, RunStats, stats_of_rows, step_row
-from keepstep.ledger.report_chunks import MAX_RANKS, ReportChunk, read_chunks
+from keepstep.dashboard.stats import RunStats, stats_of_rows
+from keepstep.dashboard.step_rows import RankRows, parse_rows
+from keepstep.ledger.report_chunks import ReportChunk, read_chunks, reporting_ranks
 from keepstep.ledger.rundir import Address, RunDirectory
 
 MAX_ROWS = 500_000  # above this, ranks leave the sample until one is left
@@ -33,13 +31,6 @@ MAX_FORMER_NODES = 32
 READ_BUDGET_S = 1.0
 
 _Source = Callable[[], list[ReportChunk]]
-
-
-def sample(ranks: Sequence[int], count: int) -> list[int]:
-    """Return at most `count` evenly spaced ranks. The last is included: a pipeline's loss is computed there."""
-    if len(ranks) <= count:
-        return list(ranks)
-    return sorted(ranks[-1 - index * (len(ranks) - 1) // max(1, count - 1)] for index in range(count))
 
 
 class StepHistory:
@@ -54,16 +45,16 @@ class StepHistory:
         self._clock_notes: list[str] = []
         self._corrector = Corrector(first.job, self._clock_notes.append)
         self._cursors: dict[str, int] = {}
-        self._rows: dict[int, list[np.ndarray]] = {}
+        self._rows: dict[int, RankRows] = {}
         self._worker_nodes = worker_nodes(first.job) if isinstance(first.job, RunDirectory) else {}
         self._generation: int | None = None
         self._former_nodes: list[str] = []  # they may have reports of ranks that have since moved
         self._hosts: set[str] = set()
         everyone = range(first.status["world_size"])
-        local = {path.stem for folder in folders for path in folder.glob("reports/rank-*.jsonl")}
-        readable = [rank for rank in everyone if first.connection != "ended" or f"rank-{rank}" in local]
+        local = {rank for folder in folders for rank in reporting_ranks(folder)}
+        readable = [rank for rank in everyone if first.connection != "ended" or rank in local]
         self._unreadable = sorted(set(everyone) - set(readable))
-        self.ranks = sample(readable, MAX_RANKS)
+        self.ranks = sample(readable, SAMPLED_RANKS)
 
     def update(self, snapshot: JobStatus) -> bool:
         """Read new reports, and return whether all are read. A running job's backlog takes several calls."""
@@ -86,19 +77,16 @@ class StepHistory:
 
     def stats(self, status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]]) -> RunStats:
         """Return the statistics of what has been read."""
-        for rank, parts in self._rows.items():
-            rows = np.concatenate(parts)
-            # A partitioned node may still write lines for an old generation. The newer generation wins.
-            self._rows[rank] = [rows[np.lexsort((rows["time_s"], rows["generation"]))]]
         stats = stats_of_rows(
             status,
             incidents,
-            [parts[0] for _, parts in sorted(self._rows.items())],
+            [rows.in_order() for _, rows in sorted(self._rows.items())],
             time.time(),
             missing_ranks=sorted({*self._unreadable, *self.ranks} - set(self._rows)),
             max_points=MAX_POINTS,
         )
-        return replace(stats, clock_notes=tuple(self._clock_notes))
+        cut_ranks = [rank for rank, rows in self._rows.items() if rows.is_cut]
+        return replace(stats, clock_notes=tuple(self._clock_notes), cut_ranks=cut_ranks)
 
     def _nodes_to_ask(self, status: Mapping[str, Any]) -> list[str]:
         """Return the sample's nodes and, once per generation, those that it may have left."""
@@ -133,30 +121,14 @@ class StepHistory:
 
     def _add(self, chunk: ReportChunk) -> None:
         self._cursors[chunk["file"]] = chunk["end"]
-        entries = (parse_entry(line)[1] for line in chunk["text"].encode().split(b"\n"))
-        rows = [row for entry in entries if entry is not None and (row := self._row(entry)) is not None]
-        if rows:
-            self._rows.setdefault(chunk["rank"], []).append(np.array(rows, STEP_ROW))
-
-    def _row(self, entry: Mapping[str, Any]) -> tuple[float, ...] | None:
-        """Return the row of a step's report, or None for other and damaged entries."""
-        if entry.get("final") or entry.get("resumed") or entry.get("fingerprint"):
-            return None
-        try:
-            step, generation, time_s = int(entry["step"]), int(entry["generation"]), float(entry["time_s"])
-            reported = entry.get("loss", entry.get(BACKWARD_LOSS_KEY))
-            loss = None if reported is None else float(reported)
-            if not (math.isfinite(time_s) and 0 <= step < 1 << 62 and abs(generation) < 1 << 31):
-                return None
-            if self._corrector:
-                node = self._worker_nodes.get(entry["worker"], "")
-                time_s = self._corrector.correct_s(node, time_s, entry["worker"]) or time_s
-        except (KeyError, TypeError, ValueError, OverflowError):
-            return None
-        return step_row(step, generation, time_s, loss)
+        rows = parse_rows(chunk["text"], self._corrector, self._worker_nodes)
+        if len(rows):
+            known = self._rows.setdefault(chunk["rank"], RankRows())
+            known.add(rows)
+            known.is_cut |= chunk.get("is_cut", False)  # an agent of release 0.4.0 or earlier does not say
 
     def _limit_memory(self) -> None:
-        if len(self.ranks) > 1 and sum(len(one) for parts in self._rows.values() for one in parts) > MAX_ROWS:
+        if len(self.ranks) > 1 and sum(rows.count for rows in self._rows.values()) > MAX_ROWS:
             reporting = sorted(self._rows)
             self.ranks = sample(reporting, max(1, len(reporting) // 2))
             self._rows = {rank: self._rows[rank] for rank in self.ranks}

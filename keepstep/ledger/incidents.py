@@ -25,6 +25,7 @@ class IncidentIndex:
 
     def __init__(self) -> None:
         self._incidents: dict[int, dict[str, Any]] = {}
+        self._dropped: set[int] = set()
         # Called with "incident.opened" or "incident.closed" and the incident, or "job.ended" and the end
         # entry's body.
         self.on_change: Callable[[str, Mapping[str, Any]], None] | None = None
@@ -53,7 +54,7 @@ class IncidentIndex:
         if kind not in _KINDS:
             return
         number = body.get("number", body.get("incident"))
-        if not isinstance(number, int):
+        if not isinstance(number, int) or number in self._dropped:
             return
         found = self._incidents.setdefault(number, {"number": number, "state": "open", "time_s": time_s})
         phase, phases = body.get("phase"), dict(found.get("phases_s", {}))
@@ -95,7 +96,13 @@ class IncidentIndex:
         return self._incidents[max(self._incidents)] if self._incidents else None
 
     def count(self) -> int:
-        return len(self._incidents)
+        return len(self._incidents) + len(self._dropped)
+
+    def keep_only_newest(self) -> None:
+        """Drop the other incidents, which are then only counted."""
+        for number in sorted(self._incidents)[:-1]:
+            del self._incidents[number]
+            self._dropped.add(number)
 
 
 def resumed_inexactly(incident: Mapping[str, Any]) -> bool:
@@ -122,4 +129,4 @@ def labeled_phases(incident: Mapping[str, Any]) -> list[tuple[str, float]]:
 def read_incidents(run_dir: Path) -> list[dict[str, Any]]:
     """Return the incidents in a run directory, oldest first. Raises UsageError if it has no ledger."""
     with LedgerReader(run_dir / "ledger.sqlite") as reader:
-        return IncidentIndex.from_entries(reader.entries()).all()
+        return IncidentIndex.from_entries(reader.stream()).all()

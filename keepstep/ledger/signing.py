@@ -98,8 +98,13 @@ def check_signatures(entries: Iterable[LedgerEntry], public_key: Path) -> str:
     _require_cryptography()
     from cryptography.exceptions import InvalidSignature
 
-    key, listed = _public_key(public_key), list(entries)
-    signed = [item for item in listed if item.kind == "note" and '"signature"' in item.body]
+    key = _public_key(public_key)
+    hashes = []
+    signed = []
+    for entry in entries:
+        hashes.append(entry.hash)
+        if entry.kind == "note" and '"signature"' in entry.body:
+            signed.append(entry)
     heads = [(item.sequence, item.value()) for item in signed if item.value().get("about") == ABOUT]
     for place, body in heads:
         sequence, digest = int(body["sequence"]), str(body["hash"])
@@ -107,7 +112,7 @@ def check_signatures(entries: Iterable[LedgerEntry], public_key: Path) -> str:
             key.verify(bytes.fromhex(body["signature"]), statement(sequence, digest))
         except (InvalidSignature, ValueError):
             raise KeepstepError(f"entry {place}: the signature does not match this key") from None
-        if not 0 < sequence < place or listed[sequence - 1].hash != digest:
+        if not 0 < sequence < place or hashes[sequence - 1] != digest:
             raise KeepstepError(
                 f"entry {place} signs a hash that does not match entry {sequence} of the ledger"
             )

@@ -128,12 +128,12 @@ def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) ->
     }
 
 
-def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
+def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
     """Return the status of a job whose controller is gone, from the ledger alone.
 
     `state` is "lost" if there is no end entry: the controller was killed or its machine went down.
     """
-    index = IncidentIndex.from_entries(entries)
+    index = IncidentIndex()
     job: dict[str, Any] = {}
     generation: dict[str, Any] = {}
     places: dict[int, dict[str, Any]] = {}
@@ -143,6 +143,8 @@ def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
     checkpoints = CheckpointTotals()
     for entry in entries:
         body = entry.value()
+        index.add(entry.kind, body, entry.time_s)
+        index.keep_only_newest()
         if entry.kind == "job":
             job = {**body, "started_s": entry.time_s}
         elif entry.kind == "generation":

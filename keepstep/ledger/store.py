@@ -6,14 +6,16 @@ altered, removed or reordered entries. This module does not interpret the entrie
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import fcntl
 import json
 import os
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice, starmap
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -159,7 +161,7 @@ class Ledger:
 
     def entries(self, after: int = 0) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first."""
-        return _select(self._db, after)
+        return list(_select(self._db, after))
 
     def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
@@ -249,10 +251,12 @@ class LedgerReader:
         self._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ENTRY_BYTES)
         _check_format(self._db, path)
 
-    def snapshot(self) -> tuple[list[LedgerEntry], tuple[int, str]]:
-        """Return all entries and the head, as of one moment. Raises KeepstepError if they cannot be read."""
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Have all reads within see the ledger as of one moment. Raises KeepstepError if one of them fails."""
         try:
-            return _snapshot(self._db)
+            with _one_moment(self._db):
+                yield
         except sqlite3.DataError:
             raise UsageError(
                 f"{self.path} has an entry above the limit of {MAX_ENTRY_BYTES >> 20} MiB"
@@ -262,14 +266,19 @@ class LedgerReader:
 
     def entries(self, after: int = 0, most: int | None = None) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first, and at most `most`."""
-        return _select(self._db, after, most)
+        return list(islice(self.stream(after), most))
+
+    def stream(self, after: int = 0) -> Iterator[LedgerEntry]:
+        """Like `entries`, but with one entry in memory at a time. The reader must stay open."""
+        return _select(self._db, after)
 
     def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
         return _first(self._db, kind)
 
-    def verify(self) -> ChainVerification:
-        return _verify(self._db)
+    def verify(self, heads: Sequence[str] = ()) -> ChainVerification:
+        """Verify the chain, and that it has hashes that begin with each of `heads`."""
+        return _verify(self._db, heads)
 
     def close(self) -> None:
         self._db.close()
@@ -281,6 +290,17 @@ class LedgerReader:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
+
+
+@dataclass(frozen=True, slots=True)
+class StoredEntries:
+    """The entries of a ledger, which each iteration reads anew."""
+
+    path: Path
+
+    def __iter__(self) -> Iterator[LedgerEntry]:
+        with LedgerReader(self.path) as reader:
+            yield from reader.stream()
 
 
 # ---- common to both -------------------------------------------------------------------------------
@@ -345,9 +365,8 @@ def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
     return (0, "") if found is None else (int(found[0]), str(found[1]))
 
 
-def _select(db: sqlite3.Connection, after: int, most: int | None = None) -> list[LedgerEntry]:
-    query = f"{_SELECT} WHERE sequence > ? ORDER BY sequence LIMIT ?"
-    return [LedgerEntry(*row) for row in db.execute(query, (after, -1 if most is None else most))]
+def _select(db: sqlite3.Connection, after: int) -> Iterator[LedgerEntry]:
+    return starmap(LedgerEntry, db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,)))
 
 
 def _first(db: sqlite3.Connection, kind: str) -> LedgerEntry | None:
@@ -355,15 +374,34 @@ def _first(db: sqlite3.Connection, kind: str) -> LedgerEntry | None:
     return None if row is None else LedgerEntry(*row)
 
 
-def _snapshot(db: sqlite3.Connection) -> tuple[list[LedgerEntry], tuple[int, str]]:
-    db.execute("BEGIN")  # one snapshot of both tables, even while the writer appends
+@contextlib.contextmanager
+def _one_moment(db: sqlite3.Connection) -> Iterator[None]:
+    db.execute("SAVEPOINT reading")  # one snapshot of both tables, even while the writer appends
     try:
-        return _select(db, 0), _read_head(db)
+        yield
     finally:
-        db.rollback()
+        if db.in_transaction:
+            db.execute("RELEASE reading")
 
 
-def _verify(db: sqlite3.Connection) -> ChainVerification:
+class _Rows(Sequence[Any]):
+    """All rows, which are read when they are needed."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+
+    def __len__(self) -> int:
+        return int(self._db.execute("SELECT count(*) FROM entries WHERE sequence > 0").fetchone()[0])
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._db.execute(f"{_SELECT} WHERE sequence > 0 ORDER BY sequence")
+
+    def __getitem__(self, index: Any) -> Any:
+        return next(islice(self, index, None))
+
+
+def _verify(db: sqlite3.Connection, heads: Sequence[str] = ()) -> ChainVerification:
     """Verify the chain and report the first invalid entry."""
-    entries, head = _snapshot(db)
-    return ChainVerification(len(entries), head[1], first_flaw([row_of(entry) for entry in entries], head))
+    with _one_moment(db):
+        rows, head = _Rows(db), _read_head(db)
+        return ChainVerification(len(rows), head[1], first_flaw(rows, head, heads))

@@ -203,7 +203,7 @@ def _init_protected(
         )
     if not session.warming_up:
         session.dispatch(Connected(generation=session.generation_number))
-    reports = ReportWriter(session.identity.run_dir, session.worker)
+    reports = ReportWriter(session.identity.run_dir, session.worker, session.world_size)
     unmanaged = UnmanagedUpdates(session, reports)
     promotion = Promotion(session, rank, on_rank_change, symmetric=symmetric)
     return Run(_Worker(session, progress, faults, migration_source, promotion, reports, unmanaged))

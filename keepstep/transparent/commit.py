@@ -143,7 +143,7 @@ class CommitCoordinator:
         self._saver = saver
         self._faults = faults
         self._progress = progress
-        self._reports = ReportWriter(session.identity.run_dir, session.worker)
+        self._reports = ReportWriter(session.identity.run_dir, session.worker, session.world_size)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._nan_watch = NanWatch(session, self._parameters)
         self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)

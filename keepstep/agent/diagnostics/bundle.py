@@ -5,9 +5,11 @@ Files that do not fit are listed by name. Secrets were already redacted when the
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import re
+import shutil
 import tarfile
 import time
 from collections.abc import Iterable, Iterator
@@ -15,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.workers.log_files import tail
+from keepstep.core import retention
 
 MAX_FILE_BYTES = 2 << 20
 MAX_NODE_BYTES = 24 << 20  # before compression
@@ -25,6 +28,15 @@ _SAFE_PART = re.compile(r"[A-Za-z0-9][A-Za-z0-9._ -]{0,127}")
 
 def incident_folder(run_dir: Path, incident: int) -> Path:
     return run_dir / "evidence" / f"incident-{incident}"
+
+
+def remove_old_folders(run_dir: Path, node: str) -> None:
+    """Remove a node's files for all but the newest incidents."""
+    names = (path.name.removeprefix("incident-") for path in run_dir.glob("evidence/incident-*"))
+    for incident in sorted(map(int, filter(str.isdecimal, names)))[: -retention.KEPT_DUMPS]:
+        shutil.rmtree(node_folder(run_dir, incident, node), ignore_errors=True)
+        with contextlib.suppress(OSError):  # it has the files of other nodes
+            incident_folder(run_dir, incident).rmdir()
 
 
 def node_folder(run_dir: Path, incident: int, node: str) -> Path:

@@ -348,6 +348,7 @@ class IncidentDiagnostics:
         folder = bundle.node_folder(self._run_dir, incident, self._node)
         shutil.rmtree(folder, ignore_errors=True)  # a repeated request replaces the earlier files
         folder.mkdir(parents=True)
+        bundle.remove_old_folders(self._run_dir, self._node)
         clean = self.redactor.clean_text
         if device_text:
             (folder / "devices.txt").write_text(clean(device_text))

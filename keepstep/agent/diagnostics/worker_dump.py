@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import json
 import os
+import shutil
 import signal
 import time
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
+from keepstep.core import retention
 from keepstep.core.events import WorkerExited
 from keepstep.wire.shared_memory import WorkerSegment
 
@@ -42,6 +45,7 @@ class WorkerDiagnostics:
         self._recorders = recorders
         self.summaries: dict[int, dict[str, Any]] = {}
         self._folders: dict[int, list[str]] = {}
+        self._kept: deque[Path] = deque()  # not a listing, because nodes may share the run directory
         self._reading: dict[asyncio.Task[None], int] = {}  # task -> worker
 
     def folders(self, worker: int) -> list[str]:
@@ -134,6 +138,9 @@ class WorkerDiagnostics:
             try:
                 folder.mkdir(parents=True)
                 self._folders.setdefault(worker, []).append(str(folder.relative_to(self._run_dir)))
+                self._kept.append(folder)
+                if len(self._kept) > retention.KEPT_DUMPS:
+                    shutil.rmtree(self._kept.popleft(), ignore_errors=True)
                 return folder
             except FileExistsError:
                 number += 1

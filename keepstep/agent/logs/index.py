@@ -1,12 +1,16 @@
 """Index files that record when each part of a worker's log was written and under which rank.
 
-The log itself is never modified. `worker-7.stdout.times` holds (start, end, Unix time in ns) triples that say
+Offsets in the log never change. `worker-7.stdout.times` holds (start, end, Unix time in ns) triples that say
 when a byte range was first seen, at most one poll after it was written. `worker-7.roles` gets a JSON line
 whenever the worker starts, gains or loses a rank, or exits. Writes that fail on a full disk are retried.
+
+The indexer also keeps each log and its index within the limits of `keepstep.core.retention`.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
 import json
 import logging
@@ -19,7 +23,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from keepstep.agent.tasks import tick
-from keepstep.agent.workers.log_files import STREAMS, log_path
+from keepstep.agent.workers.log_files import STREAMS, free_middle, log_path
+from keepstep.core import retention
 from keepstep.core.types import Generation
 
 POLL_INTERVAL_S = 0.2
@@ -44,6 +49,7 @@ class _Followed:
     paths: dict[str, str]  # stream -> log path
     seen: dict[str, int] = field(default_factory=dict)  # stream -> log size
     indexed: dict[str, int] = field(default_factory=dict)  # stream -> end of the indexed range
+    freed: dict[str, int] = field(default_factory=dict)  # stream -> end of the freed range
     rank: int | None = None
     generation: int | None = None
 
@@ -58,11 +64,13 @@ class LogIndexer:
         self._followed: dict[int, _Followed] = {}
         self._pending_roles: dict[Path, bytes] = {}  # role lines that are not written yet
         self._warned = False
+        self._warned_of_size = False
 
     async def run(self) -> None:
         """Poll the logs until cancelled."""
         while True:
             self.poll()
+            await self.free_space()
             await tick(POLL_INTERVAL_S)
 
     def poll(self) -> None:
@@ -74,6 +82,24 @@ class LogIndexer:
             self._index_growth(followed)
         for path in list(self._pending_roles):
             self._flush_roles(path)
+
+    async def free_space(self) -> None:
+        """Free the middle of the logs that have become too long. It uses a thread, because that may take long."""
+        for followed in list(self._followed.values()):
+            for stream, path in followed.paths.items():
+                end = followed.seen[stream] - retention.LOG_END_BYTES
+                end -= end % retention.LOG_TRIM_BYTES
+                if end <= followed.freed.get(stream, retention.LOG_START_BYTES):
+                    continue
+                followed.freed[stream] = end
+                outcome = "only its start and its end are kept"
+                try:
+                    await asyncio.to_thread(free_middle, path, end)
+                except OSError as error:
+                    outcome = f"it keeps growing, because its middle cannot be freed: {error}"
+                if not self._warned_of_size:
+                    self._warned_of_size = True
+                    log.warning("%s has reached %d MiB; %s", path, followed.seen[stream] >> 20, outcome)
 
     def announced(self, generation: Generation) -> None:
         """Record rank changes. Call this before the workers receive the generation, so older output keeps its
@@ -114,8 +140,11 @@ class LogIndexer:
             followed.seen[stream] = size
             if size != indexed:
                 entry = _ENTRY.pack(min(indexed, size), size, time.time_ns())
-                if self._append(times_path(self._run_dir, followed.worker, stream), entry):
+                index = times_path(self._run_dir, followed.worker, stream)
+                if self._append(index, entry):
                     followed.indexed[stream] = size
+                    if _size(str(index)) > retention.MAX_LOG_INDEX_BYTES:
+                        _thin(index)
 
     def _record_role(self, followed: _Followed, role: dict[str, Any]) -> None:
         role = {"time_ns": time.time_ns(), **role, **followed.seen}
@@ -211,6 +240,18 @@ class TimeIndex:
                 return int(begins), int(ends), int(when)
             at += _WORD_BYTES
         return None
+
+
+def _thin(index: Path) -> None:
+    """Drop every second entry in the older half of an index. Its bytes then have the time of the entry before."""
+    draft = Path(f"{index}.new")
+    with contextlib.suppress(OSError):  # the next entry tries again
+        data = index.read_bytes()
+        half = len(data) // (2 * _ENTRY.size) * _ENTRY.size
+        older = [data[at : at + _ENTRY.size] for at in range(0, half, 2 * _ENTRY.size)]
+        draft.unlink(missing_ok=True)
+        _append_whole(draft, b"".join(older) + data[half:])
+        draft.replace(index)
 
 
 def _append_whole(path: Path, data: bytes) -> None:

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 
 from keepstep.agent.logs.console import readable
 from keepstep.agent.logs.index import TimeIndex, roles_path, times_path
-from keepstep.agent.workers.log_files import STREAMS, log_path
+from keepstep.agent.workers.log_files import STREAMS, freed_range, log_path
 
 MAX_LINE_BYTES = 64 << 10
 MAX_BATCH_LINES = 5_000
@@ -247,6 +247,11 @@ class _LogFile:
                 return
             when = self._times.at(self.position)
             self.position += len(raw)
+            if raw.endswith(b"\0") and self.position - 1 in (freed := freed_range(self._path)):
+                file.seek(freed.stop)
+                # The rest of a cut line is skipped, because it could expose part of a secret.
+                self.position = freed.stop + len(file.readline(MAX_LINE_BYTES))
+                raw = f"keepstep: {len(freed)} bytes are missing here: the log was too long".encode()
             if when >= query.since_ns:
                 rank, generation = (role.rank, role.generation) if role else (None, None)
                 text = readable(raw.rstrip(b"\n"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.ledgers import history_of, verified_entries
+from keepstep.client.ledgers import history_of, verified
 from keepstep.core.accounting.classify import Cause, classify
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
@@ -33,7 +33,8 @@ def add_correction(
     if not_resolved:
         body["resolved"] = False
     path = RunDirectory(place).latest().ledger if place.is_dir() else place
-    history = history_of(path, verified_entries(path), controller_gone=True)
+    with verified(path) as (reader, _):
+        history = history_of(path, reader.stream(), controller_gone=True)
     record = next((one for one in history.failures if one.number == number), None)
     if record is None:
         raise UsageError(f"{path} has no incident {number}")

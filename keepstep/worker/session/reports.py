@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import os
 import sys
 import time
@@ -16,6 +17,7 @@ from typing import Any
 
 from torch import Tensor
 
+from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, report_file_limit_bytes
 from keepstep.errors import UsageError
 
 # Keys that Keepstep writes itself, or uses to tell the kinds of lines apart.
@@ -23,9 +25,16 @@ RESERVED = frozenset({"step", "generation", "worker", "time_s", "final", "finger
 
 
 class ReportWriter:
-    """Appends to `reports/rank-<r>.jsonl` of the run directory."""
+    """Appends to `reports/rank-<r>.jsonl` of the run directory.
 
-    def __init__(self, run_dir: str, worker: int) -> None:
+    Args:
+        world_size: Decides when a file is full, and replaces the rank's older one. With None, all lines are kept.
+    """
+
+    def __init__(self, run_dir: str, worker: int, world_size: int | None = None) -> None:
+        # A comparison of two runs needs all their lines.
+        self._world_size = None if os.environ.get("KEEPSTEP_FINGERPRINT") else world_size
+        self._room_bytes = math.inf
         self._directory = Path(run_dir) / "reports"
         self._worker = worker
         self.waiting: dict[str, Any] = {}  # the values of the current step
@@ -65,10 +74,11 @@ class ReportWriter:
                 sys.stderr.write(f"keepstep: reports of rank {rank} are lost: {error}\n")
 
     def _append(self, rank: int, line: dict[str, Any]) -> None:
-        if rank != self._rank:
+        if rank != self._rank or self._room_bytes <= 0:
             self._open(rank)
         stamped = {**line, "worker": self._worker, "time_s": time.time()}
         data = (json.dumps(stamped) + "\n").encode()
+        self._room_bytes -= len(data)
         if os.write(self._descriptor, data) < len(data):
             self._rank = -1  # reopen, so that the next line does not continue this partial one
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -79,11 +89,25 @@ class ReportWriter:
             self._descriptor = self._rank = -1
         self._directory.mkdir(parents=True, exist_ok=True)
         path = self._directory / f"rank-{rank}.jsonl"
+        if self._world_size is not None:
+            self._room_bytes = _make_room(path, report_file_limit_bytes(rank, self._world_size))
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         if not _ends_a_line(path):
             # The rank's previous worker died in mid-line, or the disk was full.
             os.write(self._descriptor, b"\n")
         self._rank = rank
+
+
+def _make_room(path: Path, limit_bytes: int) -> int:
+    """Set a full report file aside, and return how many bytes may be appended at `path`."""
+    size_bytes = path.stat().st_size if path.exists() else 0
+    if size_bytes < limit_bytes:
+        return limit_bytes - size_bytes
+    older = Path(f"{path}{OLDER_SUFFIX}")
+    if older.exists():
+        Path(f"{path}{CUT_SUFFIX}").touch()
+    path.replace(older)
+    return limit_bytes
 
 
 def _is_number(value: Any) -> bool:
