@@ -10,6 +10,9 @@ from pathlib import Path
 
 HEADROOM_SHARE = 0.1
 MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES = 256 << 20, 32 << 30
+MIN_CHECK_INTERVAL_S = 0.02
+MAX_CHECK_INTERVAL_S = 0.25
+_GROWTH_BYTES_PER_S = 16 << 30  # assumed for all ranks of a node that fill new pages at once
 
 # The limit file, the usage file, and the prefix of the hierarchical counters in memory.stat.
 _V2 = ("memory.max", "memory.current", "")
@@ -28,6 +31,12 @@ class HostMemory:
     def headroom_bytes(self) -> int:
         """The memory that a new mirror, or a copy for a checkpoint, must leave to everything else."""
         return min(max(int(self.total_bytes * HEADROOM_SHARE), MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
+
+    @property
+    def check_interval_s(self) -> float:
+        """The time until the next reading, for a process that must free memory before the script needs it."""
+        exhausted_in_s = self.available_bytes / _GROWTH_BYTES_PER_S
+        return min(max(exhausted_in_s, MIN_CHECK_INTERVAL_S), MAX_CHECK_INTERVAL_S)
 
 
 def room_for_copies_bytes() -> int:

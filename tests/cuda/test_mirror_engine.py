@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from keepstep.wire.mirror_memory import WINDOW_BYTES
-from keepstep.worker.mirror import bodies, mapping
+from keepstep.worker.mirror import bodies, mapping, uplink
 from keepstep.worker.mirror.client import MirrorError
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
@@ -108,6 +108,9 @@ def take_each_path() -> None:
     with mock.patch.object(mapping._runtime, "cudaHostRegister", return_value=2):
         *taken, warning = train_large_shard("a", 0)
     assert taken == ["host checksum", "host copy"] and "ulimit -l" in warning, (taken, warning)
+    with mock.patch.object(uplink, "has_room_for_copies", return_value=False):
+        *taken, warning = train_large_shard("b", 0)
+    assert taken == ["socket", "host checksum"] and "host memory" in warning, (taken, warning)
 
     data = torch.randint(256, (21 << 20,), dtype=torch.uint8)
     chunks = DeviceReader([data.cuda()]).chunks()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from keepstep.agent.mirrors.arena import Arena
 from keepstep.core.text import size
 from keepstep.errors import KeepstepError
-from keepstep.inputs.host_memory import HostMemory, read_host_memory
+from keepstep.inputs.host_memory import MAX_CHECK_INTERVAL_S, HostMemory, read_host_memory
 from keepstep.wire.mirrors import MAX_ENTRIES, MirrorEntry, MirrorExtent, MirrorFile
 
 # Shares of the headroom. Below the first, mirrors that their writers can rebuild are evicted. Below the second,
@@ -94,6 +94,7 @@ class MirrorStore:
         self, read_memory: Callable[[], HostMemory] = read_host_memory, limit_bytes: int = 0
     ) -> None:
         self.limit_bytes = limit_bytes
+        self._check_interval_s = MAX_CHECK_INTERVAL_S
         self._read_memory = read_memory
         self._lock = threading.Lock()
         self._mirrors: dict[int, StoredMirror] = {}
@@ -244,6 +245,11 @@ class MirrorStore:
                 if mirror.writer is not None and mirror.writer.generation < fresh_since:
                     _revoke(mirror, f"the job restarted in generation {fresh_since}")
 
+    @property
+    def sweep_interval_s(self) -> float:
+        """The time until the next `sweep` is due."""
+        return self._check_interval_s if self._mirrors else MAX_CHECK_INTERVAL_S
+
     def sweep(self, assigned: Collection[int], published: int) -> list[str]:
         """Free the mirrors that are no longer needed, and one more if memory is short. May block.
 
@@ -264,6 +270,7 @@ class MirrorStore:
                 mirror.arena.reclaim()
         del garbage
         memory = self._read_memory()
+        self._check_interval_s = memory.check_interval_s
         with self._lock:
             victim = self._victim(memory)
             if victim is None:

@@ -22,7 +22,6 @@ from keepstep.wire.codec import encode
 from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched
 from keepstep.wire.mirrors import MirrorListening
 
-SWEEP_INTERVAL_S = 0.25
 LOOKUP_TIMEOUT_S = 1.0
 # Giving up on a mirror that should exist rolls the job back, which costs more than waiting for a busy node.
 PATIENT_LOOKUP_TIMEOUT_S = 5.0
@@ -71,7 +70,7 @@ class MirrorService:
         """Free obsolete mirrors and watch the host's memory, until cancelled."""
         await self._listening.wait()
         while True:
-            await asyncio.sleep(SWEEP_INTERVAL_S)
+            await asyncio.sleep(self.store.sweep_interval_s)
             if (newest := self._announcements.newest) is None or not (held := self.store.usage()):
                 continue
             assigned = {rank for rank in held if newest.mirrors.get(rank) == self._config.node}

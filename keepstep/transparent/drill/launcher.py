@@ -16,6 +16,7 @@ from pathlib import Path
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
+from keepstep.inputs.host_memory import read_host_memory
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
@@ -171,11 +172,13 @@ def _watch(process: _DrillProcess, link: socket.socket, timeout_s: float) -> Dri
     with contextlib.suppress(OSError):  # `stop` has reaped it
         while True:
             exited = process.has_exited()  # its children may keep the socket open
-            if poller.poll(0 if exited else 1000 * _POLL_S):
+            # Twice as often as the agent, which would delete a mirror.
+            wait_s = min(_POLL_S, read_host_memory().check_interval_s / 2)
+            if poller.poll(0 if exited else 1000 * wait_s):
                 return DrillReport.from_bytes(link.recv(MAX_OUTCOME_BYTES))
             if exited:
                 break
-            if why := room.reason_to_stop():
+            if why := room.reason_to_stop("the spare's node"):
                 return DrillReport("skipped", why)
             if time.monotonic() > until_s:
                 return DrillReport(

@@ -13,6 +13,7 @@ from typing import cast
 from torch import Tensor
 
 from keepstep.core.types import Lineage
+from keepstep.transparent.drill.room import GrowthCheck
 from keepstep.transparent.drill.stall import StallClock
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
@@ -70,10 +71,12 @@ def _look_up(session: Session, timeout_s: float) -> list[MirrorReader]:
 def export(
     reader: MirrorReader, lineage: Lineage, clock: StallClock
 ) -> tuple[TransferManifest, list[memoryview]]:
-    """Return an offer of a private copy of an `opened` mirror. Raises MirrorError or StallLimitError."""
+    """Return an offer of a copy of an `opened` mirror. Raises MirrorError, NoRoomError or StallLimitError."""
     entries = list(reader.entries.values())
     buffers = []
+    growth = GrowthCheck()
     for entry in entries:
+        growth.add(entry.size_bytes)
         try:
             buffers.append(reader.read(entry.key))
         finally:

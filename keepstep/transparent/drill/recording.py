@@ -20,6 +20,7 @@ from keepstep.core.drill_budget import mebibytes
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.operations.scratch import copy_all
 from keepstep.transparent.drill.prediction import MIN_COMPARED_BYTES, SEGMENT_COUNT, UsualStep
+from keepstep.transparent.drill.room import GrowthCheck, NoRoomError
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import ROW_BYTES, as_bytes, checksums
@@ -118,6 +119,7 @@ class CollectiveRecorder(Tap):
         self.failure: str | None = None
         self.kept_bytes = 0
         self._limit_bytes = limit_bytes
+        self._growth = GrowthCheck()
         self._clock = clock
         self._usual = usual
         self._kept: dict[tuple[int, int, int], memoryview] = {}
@@ -177,7 +179,9 @@ class CollectiveRecorder(Tap):
         host = torch.empty_like(data, device="cpu")
         for start in range(0, data.numel(), _COPY_BYTES):
             self._clock.check()
-            host[start : start + _COPY_BYTES].copy_(data[start : start + _COPY_BYTES])
+            piece = data[start : start + _COPY_BYTES]
+            self._growth.add(piece.numel())
+            host[start : start + _COPY_BYTES].copy_(piece)
         copy = memory_of(host)
         if key is not None:
             self._kept[key] = copy
@@ -190,6 +194,8 @@ class CollectiveRecorder(Tap):
             yield
         except StallLimitError as error:
             self.abandon(f"recording its collectives {error}")
+        except NoRoomError as error:
+            self.abandon(f"the recording of its collectives is incomplete: {error}")
         except MemoryError:
             self.abandon(
                 f"recording its collectives needs more than the {mebibytes(self._limit_bytes)} of host memory "

@@ -8,6 +8,29 @@ from pathlib import Path
 from keepstep.core.drill_budget import mebibytes
 from keepstep.inputs.host_memory import read_host_memory
 
+# Of the headroom. A drill must give way before the agent deletes mirrors, which it does at a half.
+STOP_SHARE = 0.75
+_CHECK_EVERY_BYTES = 16 << 20
+
+
+class NoRoomError(Exception):
+    """The rank's node has run short of memory since the drill was planned."""
+
+
+class GrowthCheck:
+    """Checks a rank's copies for a drill as they grow, because the script's memory may grow at the same time."""
+
+    def __init__(self) -> None:
+        self._unchecked_bytes = 0
+
+    def add(self, size_bytes: int) -> None:
+        """Call before each copy. Raises NoRoomError."""
+        self._unchecked_bytes += size_bytes
+        if self._unchecked_bytes >= _CHECK_EVERY_BYTES:
+            self._unchecked_bytes = 0
+            if reason := reason_to_stop("the rank's node"):
+                raise NoRoomError(reason)
+
 
 def room_bytes() -> int:
     """Return how much more memory a drill may cause this node to use."""
@@ -27,13 +50,13 @@ def why_no_room(needed_bytes: int, purpose: str, node: str) -> str | None:
     )
 
 
-def reason_to_stop() -> str | None:
+def reason_to_stop(node: str) -> str | None:
     """Return why a running drill must stop before the kernel ends a process, or None if it need not."""
     memory = read_host_memory()
-    if not memory.total_bytes or memory.available_bytes >= memory.headroom_bytes // 2:
+    if not memory.total_bytes or memory.available_bytes >= memory.headroom_bytes * STOP_SHARE:
         return None
     return (
-        f"it was stopped because the spare's node had only {mebibytes(memory.available_bytes)} of host memory "
+        f"it was stopped because {node} had only {mebibytes(memory.available_bytes)} of host memory "
         f"available of {mebibytes(memory.total_bytes)}. Give the job more memory"
     )
 

@@ -123,6 +123,7 @@ class DrillSource:
         self._copied = threading.Event()
         self._complete = False
         self._is_start_offered = False
+        self._holds_copies = False  # whether an offer may still keep memory
         self._progress_s = 0.0
         self._patience_s = FIRST_PATIENCE_S
         self._overrun: DrillPlan | None = None  # to which a drill has fallen back
@@ -161,6 +162,7 @@ class DrillSource:
         try:
             if record is not None:
                 self._constants.publish(record)
+            self._yield_memory(self._server, 0 if record is None else record.state.step)
             if (tapped := self._tapped) is not None:
                 with tapped.drill.clock.running():
                     self._continue_tapping(self._server, tapped)
@@ -260,7 +262,7 @@ class DrillSource:
         self._copied.clear()
         try:
             plan = drill.fixed_plan or self._serve_tensors(server, drill, record, covered=covered)
-        except (case.NoCaseError, MirrorError) as error:
+        except (case.NoCaseError, MirrorError, room.NoRoomError) as error:
             self._offer(server, case.START, case.pack_refusal(step, str(error)))
             return
         except StallLimitError as error:
@@ -425,11 +427,27 @@ class DrillSource:
         self._withdraw_s = time.monotonic() + KEEP_OFFER_S
         if key == case.START:
             self._is_start_offered = True
-        server.offer(key, *offer)
+        manifest, buffers = offer
+        if buffers:
+            self._holds_copies = True
+        server.offer(key, manifest, buffers)
+
+    def _yield_memory(self, server: StateServer, step: int) -> None:
+        """Refuse the drill if the node is short of memory, and so free the copies that it has not fetched."""
+        is_packing = self._packer is not None and self._packer.is_alive()
+        if not self._holds_copies or is_packing or not (reason := room.reason_to_stop("the rank's node")):
+            return
+        if (tapped := self._tapped) is not None:
+            self._tapped = self._script.collectives.tap = None
+            self._settle(tapped.drill)
+        self._withdraw(server)
+        for key in (case.START, case.SEGMENTS):
+            self._offer(server, key, case.pack_refusal(step, reason))
 
     def _withdraw(self, server: StateServer) -> None:
         self._withdraw_s = None
         self._is_start_offered = False
+        self._holds_copies = False
         server.withdraw(case.START)
         server.withdraw(case.SEGMENTS)
 
@@ -449,6 +467,7 @@ class DrillSource:
         if (server := self._server) is None:
             return
         if key == case.SEGMENTS:
+            self._holds_copies = False  # a drill fetches these last
             server.withdraw(case.SEGMENTS)
             return
         # Otherwise a new drill, or one that asks again at once, could get the manifest of the old offer.

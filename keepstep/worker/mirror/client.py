@@ -84,7 +84,7 @@ class MirrorClient:
         def join(connection: BulkConnection, address: str, writer_number: int) -> None:
             self._open(node, MirrorJoin(rank=rank, writer=writer_number), connection, address)
 
-        return MirrorWriter(node, open_mirror, join, self._warn)
+        return MirrorWriter(node, open_mirror, join, self.warn)
 
     def lookup(
         self, rank: int, generation: int | None, near: str = "", replicas: Sequence[int] = ()
@@ -132,7 +132,8 @@ class MirrorClient:
         thread.start()
         self._discarding[node, rank] = thread
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
+        """Log `text`, unless it was logged before."""
         if text not in self._warnings:
             self._warnings.add(text)
             self._log(text)

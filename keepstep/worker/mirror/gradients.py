@@ -137,7 +137,7 @@ class GradientLog:
                 continue
             present = {one: found for one in names if (found := self._ready[one].grad) is not None}
             parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
-            if not gains_from_early_copy(parts, shares_memory=self._uplink.shares_memory):
+            if not gains_from_early_copy(parts, avoids_host_copies=self._uplink.avoids_host_copies):
                 continue
             key, payload = self._uplink.put_copy(parts)
             copies = zip(parts, placed(parts, payload), strict=True)

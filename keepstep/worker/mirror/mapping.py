@@ -80,6 +80,10 @@ class MirrorMapping:
                 self._pinned[index] = device
         return True
 
+    def was_freed(self) -> bool:
+        """Return whether the agent seems to have deleted the mirror. Pinned pages outlast that until `close`."""
+        return self._allocated_bytes > 0 and os.fstat(self._descriptor).st_blocks == 0
+
     def close(self) -> None:
         """Release the memory. Call once, after the last write. May block."""
         _descriptors.discard(self._descriptor)

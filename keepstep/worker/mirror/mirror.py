@@ -261,8 +261,8 @@ class ShardMirror:
             if self.inexact_reason:
                 self._uplink.flush()  # until then, the mirror would rebuild a wrong state
         assert self._gradients is not None
-        # Copying a gradient on the host takes as long as writing it to shared memory, so hooks would send none.
-        if self._during_backward and not (survey.is_on_host and self._uplink.shares_memory):
+        # Hooks send only copies, so they have no work if the gradients are on the host and are read in place.
+        if self._during_backward and not (survey.is_on_host and self._uplink.avoids_host_copies):
             self._gradients.watch(shard)
         self._report(flushed=False)
 

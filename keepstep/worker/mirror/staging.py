@@ -2,7 +2,8 @@
 
 Those on a GPU are packed and summed there, if the device's budget has room. The training thread then only enqueues
 two kernels. Other parts are copied to the host at once. If the mirror is in shared memory, that copy would take
-as long as writing them there, so they are read in place while the training thread waits.
+as long as writing them there, so they are read in place while the training thread waits. So they are if the
+host has no room for copies.
 """
 
 from __future__ import annotations
@@ -69,16 +70,16 @@ class Staged:
         self.sums = None
 
 
-def gains_from_early_copy(parts: Sequence[TensorPart], *, shares_memory: bool) -> bool:
+def gains_from_early_copy(parts: Sequence[TensorPart], *, avoids_host_copies: bool) -> bool:
     """Return whether `Stager.stage` would copy the parts on their own device, and faster than they are written."""
     if (gpu := _only_gpu(parts)) is not None:
         return _packed_bytes(entries.payload_bytes(parts)) <= budget_of(gpu).size_bytes
-    return not shares_memory and all(part.values.is_cpu for part in parts)
+    return not avoids_host_copies and all(part.values.is_cpu for part in parts)
 
 
 def in_place(parts: Sequence[TensorPart]) -> Staged | None:
     """Return an entry that reads the parts themselves, or None if they are better copied."""
-    if entries.payload_bytes(parts) < LARGE_BYTES or gains_from_early_copy(parts, shares_memory=True):
+    if entries.payload_bytes(parts) < LARGE_BYTES or gains_from_early_copy(parts, avoids_host_copies=True):
         return None
     if any(part.values.is_conj() or part.values.is_neg() for part in parts):
         return None

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from keepstep.core.text import size
 from keepstep.core.types import Lineage
+from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.worker.mirror.bodies import Body, HostBody
 from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
 from keepstep.worker.mirror.delay import DelayMeter
@@ -23,6 +24,7 @@ from keepstep.worker.mirror.writer import DATA_CONNECTIONS
 
 MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable
 FIRST_RETRY_S, LAST_RETRY_S = 0.5, 300.0
+MEMORY_CHECK_S = 1.0
 _STABLE_WAITS = 100  # successful waits after which the delay before a retry starts over
 
 
@@ -56,6 +58,9 @@ class Uplink:
         self.obsolete: set[str] = set()  # nodes whose mirrors can go once this one is complete
         self._writer: MirrorWriter | None = None
         self._stager = Stager()
+        self._mirror_bytes = 0  # reserved with the agent; the copies of one step never exceed it
+        self._lacks_memory = False
+        self._memory_check_due_s = 0.0
         self._keys = (f"{prefix}{n:x}" for prefix in [secrets.token_hex(5)] for n in itertools.count())
         self._stored: set[str] = set()
         self._foreign: set[str] = set()  # inherited entries with "/" in their keys, which no index names
@@ -72,6 +77,11 @@ class Uplink:
         """Whether entries are written straight into the agent's memory."""
         return self._writer is not None and self._writer.shares_memory
 
+    @property
+    def avoids_host_copies(self) -> bool:
+        """Whether large entries are read from the caller's tensors, unless their GPU has room for a copy."""
+        return self._lacks_memory or self.shares_memory
+
     def connect(self, reserve_bytes: Callable[[], int]) -> dict[str, Entry] | None:
         """Follow the assignment. If a mirror has just been opened, return the entries that it already has."""
         wanted = self.wanted
@@ -87,12 +97,15 @@ class Uplink:
         if wanted is None or self.is_open or time.monotonic() < self._retry_at_s:
             return None
         if self._writer is None:
-            self._writer = self._client.writer(node, wanted.rank, wanted.generation, reserve_bytes())
+            self._mirror_bytes = reserve_bytes()
+            self._writer = self._client.writer(node, wanted.rank, wanted.generation, self._mirror_bytes)
         writer = self._writer
         if not (writer.done(0) if self.failure else self._wait(0, self._timeout_s)):
             return None
         self._foreign = {key for key in writer.entries if "/" in key}
         self.is_open, self._stored = True, set(writer.entries) - {INDEX_KEY} - self._foreign
+        # This node's agent may be about to receive a mirror of the same size for each of its ranks.
+        self._check_memory(2 * self._mirror_bytes)
         return writer.entries
 
     def put_bytes(self, data: bytes) -> str:
@@ -103,7 +116,7 @@ class Uplink:
         """Queue the parts, and return their key. They must not change until `publish` or `close` has returned."""
         if self._writer is not None and self._writer.failure:
             return self._add(HostBody((), 0), key)  # nothing is stored any more, so keep no tensors
-        staged = in_place(parts) if self.shares_memory else None
+        staged = in_place(parts) if self.avoids_host_copies else None
         if staged is None:
             return self._add_staged(self._stager.stage(parts), key)
         key = self._add_staged(staged, key)
@@ -184,6 +197,9 @@ class Uplink:
         flushed = self.flush(backlog_bytes=backlog_bytes)
         now_s, writer = time.monotonic(), self._writer
         self._stager.trim()
+        if self.is_open and now_s >= self._memory_check_due_s:
+            # A rank that makes copies already has their buffers.
+            self._check_memory(self._mirror_bytes if self._lacks_memory else 0)
         in_place_wait_s, self._in_place_wait_s = self._in_place_wait_s, 0.0
         counted_until_s = 0.0
         while self._sending and writer is not None and writer.done(self._sending[0][0]):
@@ -226,6 +242,16 @@ class Uplink:
         self._indexes.clear()
         self.delay.restart()
         self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
+
+    def _check_memory(self, needed_bytes: int) -> None:
+        """Make host copies from now on only if each rank of this node has room for `needed_bytes`."""
+        self._memory_check_due_s = time.monotonic() + MEMORY_CHECK_S
+        self._lacks_memory = not self.shares_memory and not has_room_for_copies(needed_bytes)
+        if self._lacks_memory:
+            self._client.warn(
+                "while host memory is short, this rank waits for its mirror instead of sending copies in the "
+                "background. Give the job more memory if that slows it down"
+            )
 
     def _add(self, body: Body, key: str | None = None) -> str:
         assert self._writer is not None

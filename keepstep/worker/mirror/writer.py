@@ -35,6 +35,7 @@ RAIL_TIMEOUT_S = 3.0
 FIRST_REJOIN_S = 30.0
 LAST_REJOIN_S = 3600.0
 _JOIN_TIMEOUT_S = 1.0
+_FREED_CHECK_S = 0.1
 
 _Open = Callable[[BulkConnection], tuple[MirrorReply, dict[str, MirrorEntry]]]
 _Join = Callable[[BulkConnection, str, int], None]
@@ -298,8 +299,14 @@ class MirrorWriter:
 
     def _take(self, *, is_main: bool) -> _Change | None:
         """Wait for a change that this connection may make now. Returns None once the writer has failed."""
+        watched = self._mapping if is_main else None
         with self._changed:
-            self._changed.wait_for(lambda: self.failure or (self._queue and self._may_start(is_main=is_main)))
+            while not self._changed.wait_for(
+                lambda: self.failure or (self._queue and self._may_start(is_main=is_main)),
+                None if watched is None else _FREED_CHECK_S,
+            ):
+                if watched is not None and not self._queue and watched.was_freed():
+                    self.drop(())  # the agent rejects any change with its reason, which closes the mapping
             if self.failure:
                 return None
             if not self._running:

@@ -41,3 +41,8 @@ def test_tightest_limit_applies(tmp_path, files, expected):
 def test_this_host_has_memory():
     memory = read_host_memory()
     assert 0 < memory.available_bytes <= memory.total_bytes
+
+
+@pytest.mark.parametrize(("available_gib", "interval_s"), [(20, 0.25), (2, 0.125), (0, 0.02)])
+def test_memory_is_checked_more_often_near_its_limit(available_gib, interval_s):
+    assert HostMemory(available_gib << 30, 40 << 30).check_interval_s == interval_s

@@ -10,10 +10,13 @@ from unittest.mock import MagicMock, Mock
 import pytest
 import torch
 
+from keepstep.agent.mirrors.store import EVICT_SHARE
 from keepstep.core.actions import StartDrill
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.transparent.collectives.issuer import Traffic
-from keepstep.transparent.drill import case, launcher, outcome, room, source
+from keepstep.transparent.drill import case, launcher, mirror_copy, outcome, room, source
+from keepstep.transparent.drill.recording import CollectiveRecorder
+from keepstep.transparent.drill.stall import StallClock
 from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
 
 MIB = 1 << 20
@@ -169,3 +172,39 @@ def test_a_drill_that_is_slow_to_get_the_cpu_asks_again_and_the_rank_waits_longe
     drilling.join(60)
     rank._server.close()
     assert [str(error) for error in errors] == ["a step could not be captured"]
+
+
+def test_a_drill_is_stopped_before_it_costs_the_job_a_mirror(monkeypatch):
+    limit_memory(monkeypatch, int(256 * EVICT_SHARE) + 32)
+    assert room.reason_to_stop("the spare's node")
+
+
+def test_a_rank_stops_copying_its_mirror_when_memory_runs_short(monkeypatch):
+    limit_memory(monkeypatch, 1000, 100)
+    entries = {key: Mock(key=key, size_bytes=64 * MIB) for key in "abc"}
+    reader = Mock(entries=entries)
+    with pytest.raises(room.NoRoomError, match="only 100 MiB"):
+        mirror_copy.export(reader, Mock(), StallClock())
+    assert reader.read.call_count == 1
+
+
+def test_a_rank_frees_its_recording_when_memory_runs_short(monkeypatch):
+    limit_memory(monkeypatch, 100)
+    recorder = CollectiveRecorder(1000 * MIB, StallClock(), Mock())
+    recorder.issued("world", "allgather", [])([torch.zeros(16 * MIB, dtype=torch.uint8)])
+    assert "only 100 MiB" in recorder.failure and not recorder.calls
+
+
+def test_a_rank_frees_what_a_drill_has_not_fetched_when_memory_runs_short(monkeypatch):
+    rank = source.DrillSource(Mock(), Mock(), 0)
+    rank._server = server = StateServer("127.0.0.1", TOKEN)
+    try:
+        for key in (case.START, case.SEGMENTS):
+            rank._offer(server, key, tensors_offer())
+        limit_memory(monkeypatch, 100)
+        rank.committed(None)
+        for key in (case.START, case.SEGMENTS):
+            manifest = case.fetch_manifest(server.address, TOKEN, key, 30)
+            assert not manifest.tensors and b"only 100 MiB" in manifest.values
+    finally:
+        server.close()
