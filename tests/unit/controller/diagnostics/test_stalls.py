@@ -14,6 +14,7 @@ from keepstep.controller.diagnostics import stalls
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
 from keepstep.core.events import NodeProgressed
+from keepstep.core.job.protection.protection_status import NO_COPY
 from keepstep.wire.messages import Answer
 from tests.support.waiting import wait_until_async
 
@@ -257,7 +258,8 @@ def test_collection_at_job_end_finishes_or_times_out() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "condition", ["stuck", "unprotected", "recovering", "disabled", "partitioned", "active", "moved"]
+    "condition",
+    ["stuck", "no copy", "unprotected", "recovering", "disabled", "partitioned", "active", "moved"],
 )
 def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> None:
     class StalledNodes(Nodes):
@@ -273,7 +275,10 @@ def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> Non
         nodes, events = StalledNodes(*(rank_state(rank, 5) for rank in range(3))), []
         job = {
             "state": "recovering" if condition == "recovering" else "running",
-            "protection": {"on": condition != "unprotected"},
+            "protection": {
+                "on": condition not in ("unprotected", "no copy"),
+                "reason": NO_COPY if condition == "no copy" else "",
+            },
             "nodes": [{"node": node, "peer": node} for node in "ab"],
             "moves": [],
             "world_size": 3,
@@ -290,7 +295,8 @@ def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> Non
         detector.on_event(progress(7))
         await wait_until_async(lambda: len(nodes.requests("positions")) >= 8)
         detector.close()
-        assert [(event.worker, event.generation) for event in events] == [(10, 4)] * (condition == "stuck")
+        is_retried = condition in ("stuck", "no copy")
+        assert [(event.worker, event.generation) for event in events] == [(10, 4)] * is_retried
 
     run(scenario)
 
