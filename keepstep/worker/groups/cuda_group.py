@@ -98,9 +98,10 @@ class NcclGroup:
         self.backend = dist.ProcessGroupNCCL(
             store, self.gloo.rank(), self.gloo.size(), self._backend_options()
         )
-        self._register_nccl()
+        self.register_nccl()
 
-    def _register_nccl(self) -> None:
+    def register_nccl(self) -> None:
+        """Make `backend` serve the group. Since PyTorch 2.15, a default backend must exist once it is named."""
         self._group._register_backend(self._fabric.device, BACKEND.NCCL, self.backend)
         self._group._set_default_backend(BACKEND.NCCL)
 

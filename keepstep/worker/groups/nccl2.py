@@ -123,7 +123,7 @@ class Nccl2Group(NcclGroup):
         size = self.gloo.size()
         self.backend = self._create_backend("nccl", rank, size)
         self._group.bound_device_id = self._fabric.device
-        self._register_nccl()
+        self.register_nccl()
 
     def _create_backend(self, name: str, rank: int, size: int) -> Any:
         """Return a connected backend. Raises RuntimeError if the peers do not connect within the setup timeout."""

@@ -72,7 +72,6 @@ class AgentStore(dist.Store):
             self._dial = dial
             try:
                 dial(self._set_socket)
-                self._open_socket().settimeout(DEFAULT_TIMEOUT_S)
             except (OSError, KeepstepError) as error:
                 raise self._lose(f"the generation's store cannot be reached: {error}") from error
 
@@ -145,7 +144,9 @@ class AgentStore(dist.Store):
             self._replies[request.request] = None
             with self._lock:
                 try:
-                    framing.send_frame(self._open_socket(), codec.encode(request))
+                    sock = self._open_socket()
+                    sock.settimeout(DEFAULT_TIMEOUT_S)  # for one frame, in either direction
+                    framing.send_frame(sock, codec.encode(request))
                 except OSError as error:
                     raise self._lose(f"the store's connection broke: {error}") from error
             yield request
