@@ -9,6 +9,7 @@ them.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 from dataclasses import replace
@@ -41,6 +42,7 @@ from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.worker_service import WorkerService
 from keepstep.agent.workers import cleanup, procfs, stale_locks
 from keepstep.agent.workers.backfill import BackfillRunner
+from keepstep.agent.workers.limits import open_files_warning
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs
@@ -314,6 +316,8 @@ class Agent:
             self._begin(spec)
             size = f"{'up to ' if spec.min_nodes else ''}{spec.world_size} ranks"
             self._notify(f"{config.node} joined job {spec.job}, which has {size}", "info")
+            if warning := open_files_warning(config.node, spec.world_size):
+                logging.getLogger(__name__).warning("%s", warning)
         except (OSError, ValueError) as error:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 

@@ -23,6 +23,7 @@ from keepstep.agent.agent import Agent
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers import limits
+from keepstep.agent.workers.limits import size_warning
 from keepstep.client.views.status import MAX_ROWS, draw_table, overhead_lines, progress_line
 from keepstep.config import gpu_count
 from keepstep.config.addresses import is_wildcard
@@ -84,6 +85,8 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
     Raises UsageError only before anything has been started.
     """
     warnings = [*warnings, *policy_warnings(options.policy)]
+    if too_large := size_warning(options.world_size, options.nnodes):
+        warnings.append(too_large)
     if options.network is not None:
         warnings += network_warnings(options.policy)
     run_dir = RunDirectory(options.run_dir)

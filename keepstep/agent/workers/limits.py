@@ -1,6 +1,6 @@
 """Raises the agent's open file limit, since every worker of a job connects to the agent that hosts the store.
 
-Workers keep the original limit.
+Workers keep the original limit. This module also says when a job is too large for that limit, or for Keepstep.
 """
 
 from __future__ import annotations
@@ -9,8 +9,36 @@ import contextlib
 import resource
 
 TARGET_OPEN_FILES = 65_536
+# The size of the rehearsal in benchmarks/large_job.py.
+SUPPORTED_RANKS = 2048
+SUPPORTED_NODES = 256
+# A rank has a gloo connection to each other rank, and duplicates to watch and abort it. An agent needs fewer.
+_FILES_PER_RANK = 4
+_OTHER_FILES = 256
 
 _inherited: tuple[int, int] | None = None
+
+
+def size_warning(world_size: int, nodes: int) -> str | None:
+    """Return a warning if the job is larger than Keepstep supports."""
+    if world_size <= SUPPORTED_RANKS and nodes <= SUPPORTED_NODES:
+        return None
+    return (
+        f"this job has {world_size:,} ranks with --nnodes {nodes}, but Keepstep is tested with at most "
+        f"{SUPPORTED_RANKS:,} ranks and {SUPPORTED_NODES} nodes. Recoveries may be slow or fail: try one first"
+    )
+
+
+def open_files_warning(node: str, world_size: int) -> str | None:
+    """Return a warning if the hard limit is too low for the job. Agents and workers raise the soft one themselves."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    needed = _OTHER_FILES + _FILES_PER_RANK * world_size
+    if hard == resource.RLIM_INFINITY or hard >= needed:
+        return None
+    return (
+        f"{node} allows a process {hard:,} open files (ulimit -Hn), but a recovery of {world_size:,} ranks may need "
+        f"{needed:,}. Have the hard limit raised, as with LimitNOFILE= for slurmd or the container runtime"
+    )
 
 
 def raise_open_files() -> None:
