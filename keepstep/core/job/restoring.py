@@ -19,6 +19,8 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
 MAX_REASON_CHARS = 2000
+# Survivors exit one by one, and every rank works through each generation. So a larger job collects exits for longer.
+GATHER_S_PER_RANK = 0.001
 
 
 def can_restore(state: JobState, workers: Collection[int]) -> bool:
@@ -76,7 +78,8 @@ def _restart_in_place(state: JobState, worker: Worker, text: str, now_s: float) 
     incident.restarted_in_place.append(rank)
     state.persist_incident_item("restarted_in_place", rank, len(incident.restarted_in_place))
     if state.recovery.gather_until_s is None:
-        state.recovery.gather_until_s = now_s + state.config.gather_s
+        scaled_s = GATHER_S_PER_RANK * state.config.world_size
+        state.recovery.gather_until_s = now_s + max(state.config.gather_s, scaled_s)
     count = incident.restarted_in_place.count(rank)
     # Each attempt during a storage outage may restart the survivors again.
     excused = 0 if state.outage is None else len(state.outage.workers)

@@ -54,6 +54,7 @@ class ReplicaTable:
         self._of_rank: dict[int, Holding] = {}
         self._digests: dict[int, Mapping[str, str]] = {}
         self._digest_step = -1
+        self._largest_bytes: int | None = None
         # (part, identity) -> (check result, differing ranks).
         self._checks: dict[tuple[str, str], tuple[str, tuple[int, ...]]] = {}
 
@@ -67,7 +68,12 @@ class ReplicaTable:
 
     def largest_bytes(self) -> int:
         """Return the largest state size of any rank, excluding per-rank state, or 0 if none has reported."""
-        return max((sum(p.bytes for p in _shared(h)) for h in self._served.values() if h.ranks), default=0)
+        # Each worker that restarts asks, so the ranks are not scanned again until one has changed.
+        if self._largest_bytes is None:
+            held = (holding for holding in self._served.values() if holding.ranks)
+            sizes = (sum(part.bytes for part in _shared(holding)) for holding in held)
+            self._largest_bytes = max(sizes, default=0)
+        return self._largest_bytes
 
     # ---- reports from ranks ----------------------------------------------------------------------
 
@@ -112,6 +118,8 @@ class ReplicaTable:
             holding = self._served[key] = Holding(shard, place, parts)
         holding.ranks.add(rank)
         self._of_rank[rank] = holding
+        if holding is not older:
+            self._largest_bytes = None
 
     def _compare(self) -> None:
         """Compare the digests of each part across all ranks that hold it."""

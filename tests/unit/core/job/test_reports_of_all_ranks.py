@@ -18,7 +18,7 @@ from tests.unit.core.transparent_job import after_controller_restart, kill_rank,
 def send_at_once(job: Job, events) -> None:
     for event in list(events):
         job.send(event, after_s=0.0)
-    job.advance_time(0.1)
+    job.advance_time(0.5)
 
 
 def restarting(ranks: int) -> Job:
@@ -44,6 +44,17 @@ def test_ledger_of_a_restart_of_all_ranks_grows_linearly() -> None:
         return sum(len(json.dumps(entry.body)) for entry in of(Persist, job.past))
 
     assert ledger_bytes(160) < 4.2 * ledger_bytes(40)
+
+
+def test_survivors_that_exit_one_by_one_share_generations() -> None:
+    job = training(world_size=200)
+    kill_rank(job, 0)
+    for rank in range(1, 41):
+        job.send(WorkerExited(worker=rank, status=EXIT_RESTART_IN_PLACE), after_s=0.0)
+        job.advance_time(0.02)
+        for worker in list(job.machine.state.members.starting()):
+            job.send(WorkerIdle(worker=worker.number, readiness=BEFORE_INIT), after_s=0.0)
+    assert job.generation.number <= 6
 
 
 def test_next_controller_knows_all_ranks_that_restart() -> None:
