@@ -126,6 +126,12 @@ BUDGETS = {
         Budget("month_wall_s", 300, "Simulating a month of 16,384 ranks", "{:.0f} s"),
         Budget("month_memory_gb", 4, "Memory to simulate a month of 16,384 ranks", "{:.2f} GB"),
     ),
+    "large_job": (
+        Budget("ranks", 2048, "Ranks in the rehearsal of a large job", at_least=True, tolerance=1),
+        Budget("recovery_cpu_s", 10, "The busiest process's CPU time in a recovery of 2,048 ranks", SECONDS),
+        Budget("recovery_growth", 10, "The busiest process's CPU time in a recovery of 2,048 ranks, relative to 256", "{:.1f}", tolerance=1.5),
+        Budget("extra_sockets", 64, "Keepstep's sockets in a rank, beyond one mesh of the world"),
+    ),
     "scaling": (
         Budget("simulate_ratio", 12, "Growth of `keepstep simulate`'s time with ten times the input", "{:.1f}"),
         Budget("report_ratio", 12, "Growth of `keepstep guarantee report`'s time with ten times the input", "{:.1f}"),
@@ -210,6 +216,7 @@ REQUIRED_FIGURES = {
         "fsdp_extra_calls",
     ),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
+    "large_job": ("ranks", "recovery_cpu_s", "recovery_growth", "extra_sockets"),
     "scaling": ("simulate_ratio", "report_ratio"),
     "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),
     "localise": (

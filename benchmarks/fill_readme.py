@@ -124,6 +124,14 @@ TABLES = {
         "Simulating a month of 16,384 ranks at published failure rates": "{month_wall_s:.0f} s",
         "Memory for that simulation": "{month_memory_gb:.2f} GB",
     },
+    "large_job": {
+        "Simulated ranks": "{ranks:,.0f}",
+        "CPU time from the loss to the resumption: the controller, the busiest agent, the busiest rank": "{controller_cpu_s:.1f} s, {agent_cpu_s:.1f} s, {rank_cpu_s:.1f} s",
+        "The largest of these, relative to a job of 256 ranks": "{recovery_growth:.1f}",
+        "Keepstep's sockets in a rank, beyond one mesh of the world": "{extra_sockets:.0f}",
+        "Keys in the store, at most": "{store_keys:,.0f}",
+        "Agents that one agent asks for a rank's state, at most": "{agents_asked:.0f}",
+    },
     "scaling": {
         "`keepstep simulate`: CPU time, and with ten times the failures": "{simulate_s:.1f} s, {simulate_10x_s:.1f} s",
         "`keepstep simulate`: ratio": "{simulate_ratio:.1f}",
