@@ -67,6 +67,7 @@ NOT_DRILLED_HERE = {
     "hidden_state.py": "drilled in test_heap.py",
     "imports_first.py": "drilled in test_forked_spares.py",
     "imports_init.py": "uses model-aware mode",
+    "large_shards.py": "has no memory for a drill on purpose",
     "launched.py": "drilled in test_launchers.py",
     "library_state.py": "drilled in test_verification.py",
     "lightning_fabric.py": "drilled in test_libraries.py",
