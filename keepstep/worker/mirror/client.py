@@ -98,7 +98,7 @@ class MirrorClient:
         try:
             nodes = json.loads(self._locate(rank, replicas) or b"[]")
         except _FAILURES as error:
-            self._warn(f"cannot look up the mirrors of rank {rank}: {error}")
+            self.warn(f"cannot look up the mirrors of rank {rank}: {error}")
             return []
         if near:  # the following nodes come next, so that not all ranks read from the same one
             nodes = sorted(nodes, key=lambda node: (node < near, node))[:MAX_NEAR_READERS]
@@ -114,7 +114,7 @@ class MirrorClient:
                 readers.append(MirrorReader(node, connection, self._open(node, request, connection)[1]))
             except _FAILURES as error:
                 connection.close()
-                self._warn(f"cannot open the mirror of rank {rank} on {node}: {error}")
+                self.warn(f"cannot open the mirror of rank {rank} on {node}: {error}")
         return readers
 
     def discard(self, node: str, rank: int, generation: int) -> None:
