@@ -21,7 +21,6 @@ class LimitedJob:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._last_seen: list[dict] = []
         (CGROUPS / "cgroup.subtree_control").write_text("+memory")
 
     def add_node(self, name: str, *, slots: int, limit_mib: int) -> None:
@@ -37,14 +36,16 @@ class LimitedJob:
         def check() -> object:
             assert "oom_kill 0" in Path("/proc/vmstat").read_text(), "the kernel has killed a process"
             status = self.cluster.status()
-            self._last_seen = [status["protection"], status["verification"]]
+            free_mib = [
+                (int(limit.read_text()) - int(limit.with_name("memory.current").read_text())) >> 20
+                for limit in CGROUPS.glob("*/memory.max")
+            ]
+            reasons = [(status[part] or {}).get("reason") for part in ("protection", "verification")]
+            print(f"waiting for {what}: step {status['step']}, {free_mib} MiB free,", reasons, flush=True)
             assert not status["incidents"], "the job has had a recovery"
             return reached(status)
 
-        try:
-            self.cluster.wait_until(check, WAIT_S, what, poll_s=1)
-        finally:
-            print(f"after the wait for {what}:", *self._last_seen, flush=True)
+        self.cluster.wait_until(check, WAIT_S, what, poll_s=3)
 
     def train(self, steps: int) -> None:
         last_step = self.cluster.status()["step"] + steps
@@ -72,10 +73,10 @@ def lacks_memory_for_mirror(status: dict) -> bool:
 def growing_script() -> None:
     """The mirrors fit in shared memory, but a drill does not. Later the script needs the mirrors' memory."""
     with limited_job(shard_mib=256, nodes=1, ranks_per_node=2, spares=1) as job:
-        job.add_node("a", slots=3, limit_mib=2120)
+        job.add_node("a", slots=3, limit_mib=2330)
         job.wait_for("the mirrors", is_mirrored)
         job.wait_for("a dropped drill", lambda status: "host memory" in json.dumps(status["verification"]))
-        GROWTH_FILE.write_text("350")
+        GROWTH_FILE.write_text("250")
         job.wait_for("a dropped mirror", lacks_memory_for_mirror)
         job.train(3)
 

@@ -52,6 +52,7 @@ NOT_DRILLED_HERE = {
     "averages.py": "only saves weights for an export",
     "cached.py": "drilled in test_caches.py",
     "changing.py": "has the loops of epochs.py and of the two trainers, for resumes",
+    "clock_readings.py": "reads clocks on purpose",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "dated_checkpoints.py": "drilled in test_rotation.py",
@@ -72,6 +73,8 @@ NOT_DRILLED_HERE = {
     "library_state.py": "drilled in test_verification.py",
     "lightning_fabric.py": "drilled in test_libraries.py",
     "lightning_sharded.py": "drilled in test_libraries.py",
+    "long_log.py": "drilled in test_long_logs.py",
+    "long_run.py": "drilled in test_long_runs.py",
     "marks.py": "a module",
     "own_checkpoints.py": "saves like own_files.py, for resumes",
     "own_progress.py": "saves like own_files.py, for resumes",
@@ -79,6 +82,7 @@ NOT_DRILLED_HERE = {
     "pool_tasks.py": "drilled in test_pool_tasks.py",
     "profiled.py": "drilled in test_heap.py",
     "rank_changes.py": "drilled in test_rank_changes.py",
+    "reads_shards.py": "loses its data on purpose",
     "representations.py": "drilled in test_verification.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
@@ -90,6 +94,7 @@ NOT_DRILLED_HERE = {
     "trl_rollouts.py": "drilled in test_rollouts.py",
     "trl_sft.py": "drilled in test_libraries.py",
     "uneven.py": "unprotected on purpose",
+    "until_told.py": "paced by a file, for test_cleanups.py",
 }
 
 
