@@ -1,6 +1,6 @@
 """A large job in transparent mode on one small machine, for `large_job.py`. Start with `job.py`.
 
-The controller and each agent are the shipped commands, in processes of their own. A rank is a group of threads that
+The controller and the agents are the shipped code, and talk over real sockets. A rank is a group of threads that
 runs the shipped session, recovery thread, group table, replica sets, snapshot backups, mirror client and checkpoint
 writer. What happens within one rank is simulated: the script, its tensors' contents, gloo, NCCL and a drill's process.
 

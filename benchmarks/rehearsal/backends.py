@@ -31,7 +31,7 @@ class SimulatedGloo:
 
     _Options = SimpleNamespace
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
+    def __init__(self, store: Any, rank: int, size: int, options: Any) -> None:
         store.set(f"0/{rank}", bytes(_GLOO_ADDRESS_BYTES) + array("q", range(size)).tobytes())
         for peer in range(size) if rank % _FULL_READER_STRIDE == 0 else [0]:
             store.wait([f"0/{peer}"], options._timeout)
@@ -53,7 +53,7 @@ class SimulatedNccl:
         def __init__(self) -> None:
             self.config = SimpleNamespace()
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
+    def __init__(self, store: Any, rank: int, size: int, options: Any) -> None:
         self._store = store
         self._rank = rank
 

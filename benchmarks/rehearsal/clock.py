@@ -52,9 +52,10 @@ class SharedClock:
 
     def install(self) -> None:
         """Make this process's monotonic time, sleeps, waits, event loops and socket timeouts follow the clock."""
-        time.monotonic = threading._time = self.now_s
+        time.monotonic = self.now_s
+        threading._time = self.now_s  # type: ignore[attr-defined]
         time.monotonic_ns = lambda: int(self.now_s() * 1e9)
-        time.sleep = lambda duration_s: threading.Event().wait(duration_s)
+        time.sleep = lambda duration_s: threading.Event().wait(float(duration_s))
         self._install_thread_waits()
         selectors.EpollSelector.select = self._stretched(selectors.EpollSelector.select)
         self._install_polls()

@@ -20,7 +20,7 @@ class SimulatedFabric:
         self._check = check
         self._listener = socket.create_server(path, family=socket.AF_UNIX, backlog=2 * world_size)
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._listener, selectors.EVENT_READ)
+        self._selector.register(self._listener, selectors.EVENT_READ, self._listener)
         self._arrivals: dict[socket.socket, dict[str, Any]] = {}
 
     def await_ranks(self) -> list[dict[str, Any]]:
@@ -28,7 +28,7 @@ class SimulatedFabric:
         while len(self._arrivals) < self._world_size:
             self._check()
             for key, _ in self._selector.select(_POLL_S):
-                self._read(key.fileobj)
+                self._read(key.data)
         return sorted(self._arrivals.values(), key=lambda arrival: arrival["rank"])
 
     def release(self, result: int) -> None:
@@ -47,12 +47,13 @@ class SimulatedFabric:
 
     def close(self) -> None:
         for key in list(self._selector.get_map().values()):
-            key.fileobj.close()
+            key.data.close()
         self._selector.close()
 
-    def _read(self, connection: Any) -> None:
+    def _read(self, connection: socket.socket) -> None:
         if connection is self._listener:
-            self._selector.register(connection.accept()[0], selectors.EVENT_READ)
+            accepted, _ = connection.accept()
+            self._selector.register(accepted, selectors.EVENT_READ, accepted)
             return
         with contextlib.suppress(ConnectionError):
             if message := connection.recv(1 << 12):  # a rank sends one short line, and waits for the reply

@@ -148,7 +148,7 @@ class Rehearsal:
     def _agent_config(self, number: int, tls: TlsFiles) -> AgentConfig:
         name = _node_name(number)
         return AgentConfig(
-            controller_url=self._run_dir.address().url.replace("http", "ws", 1) + "/agent",
+            controller_url=client.controller_of(self._run_dir).url.replace("http", "ws", 1) + "/agent",
             token=(self._folder / "token").read_text(),
             node=name,
             slots=RANKS_PER_NODE,
@@ -172,6 +172,7 @@ class Rehearsal:
 
         def run_agents() -> None:
             self._traffic.install(len(self._nodes))
+            assert host.pid is not None
             node.start_workers_in(to_host, host.pid)
             asyncio.run(node.run_agents(configs))
 
@@ -253,7 +254,7 @@ class Rehearsal:
 
     def _cpu_times_s(self) -> dict[tuple[str, object], float]:
         """Return the CPU time so far, by the kind and the name of each process."""
-        times_s = {("controller", ""): _cpu_s(self._controller)}
+        times_s: dict[tuple[str, object], float] = {("controller", ""): _cpu_s(self._controller)}
         for running in self._nodes.values():
             running.probe.send(True)
         for name, running in self._nodes.items():

@@ -103,8 +103,9 @@ def share_decoded_values() -> None:
     decode_large = functools.lru_cache(maxsize=8)(decode)
     codec.decode = lambda data: decode_large(bytes(data)) if len(data) > _LARGE_BYTES else decode(data)
     recovery_steps.codec = SimpleNamespace(encode=codec.encode, decode=decode_vote)
-    for module in (peers, recovery_steps):
-        module.json = SimpleNamespace(dumps=json.dumps, loads=functools.cache(json.loads))
+    shared_json = SimpleNamespace(dumps=json.dumps, loads=functools.cache(json.loads))
+    peers.json = shared_json
+    recovery_steps.json = shared_json
 
 
 def host_workers(agent: Connection, probe: Connection, table: ModelTable, fabric_path: str) -> None:

@@ -131,6 +131,7 @@ class SimulatedWorker:
         session.segment.enter(Phase.PARKED)
         self._send(events.WorkerIdle, readiness="warm", pid=os.getpid())
         generation = session.await_rank(symmetric=False)
+        assert generation is not None
         session.segment.enter(Phase.SETUP)
         return generation
 
@@ -178,8 +179,10 @@ class SimulatedWorker:
     def _create_communicators(self) -> None:
         for key in self._collectives._table.specs:
             self._collectives._await_members(key)
+        link = self._collectives._link
+        assert link is not None
         for spec in self._used_groups:
-            backends.use_for_first_time(self._collectives._link.inners[spec.key], len(spec.ranks))
+            backends.use_for_first_time(link.inners[spec.key], len(spec.ranks))
 
     # ---- a step ---------------------------------------------------------------------------------
 
@@ -201,6 +204,7 @@ class SimulatedWorker:
         session.segment.enter(Phase.STEP)
         self._collectives._log.is_replayable = False  # as after a direct collective
         fabric = session.fabric
+        assert fabric is not None
         if self._reduce(0) == PEER_LOST:
             fabric._hung_up("127.0.0.1")
             with session.lock:
@@ -224,9 +228,10 @@ class SimulatedWorker:
         )
         self._records.store(self._record, lineage.step, lineage.digest)
         session.backup.wait_for_backup()
-        point = SimpleNamespace(optimizer=self._table.optimizer, has_arguments=False)
+        point: Any = SimpleNamespace(optimizer=self._table.optimizer, has_arguments=False)
         self._mirror.before_barrier(point, lineage, stored=True)
         (entry,) = session.dispatch(worker_events.GradientsCompleted())
+        assert isinstance(entry, worker_events.EnterBarrier)
         session.segment.enter(Phase.GATE)
         pending = self._reduce(session.checkpoints.encode(entry.pending))
         session.dispatch(worker_events.BarrierPassed(pending=session.checkpoints.decode(pending)))
@@ -302,9 +307,12 @@ class SimulatedWorker:
     def before_vote(self, *, is_held: bool) -> None:
         self._rebuilder.before_vote(is_held=is_held)
 
-    def receive(self, generation: Generation, action: worker_events.RebuildState) -> bool:
+    def receive(
+        self, generation: Generation, action: worker_events.ReceiveState | worker_events.RebuildState
+    ) -> bool:
         session = self._session
         lineage = action.recovery_plan.lineage
+        assert lineage is not None
         planned = fetch.retry_lookup(lambda: fetch.fetch_record(session, self._rank, lineage.digest))
         self._record = self._codec.decode(_required(planned))
         self._collectives.load_state(self._record.state.groups)

@@ -69,8 +69,14 @@ class ThreadGroup:
                 self._ended_cpu_s += time.thread_time()
 
 
-def current_group() -> ThreadGroup | None:
-    """Return the calling thread's group. Raises SystemExit if that has exited."""
+def current_group() -> ThreadGroup:
+    """Return the group of a simulated worker's thread. Raises SystemExit if that has exited."""
+    group = _live_group()
+    assert group is not None
+    return group
+
+
+def _live_group() -> ThreadGroup | None:
     group = getattr(_current, "group", None)
     if group is not None and group.has_exited:
         raise SystemExit
@@ -84,27 +90,27 @@ def install() -> None:
     wait_on_condition = threading.Condition.wait
 
     def start(thread: threading.Thread) -> None:
-        if (group := current_group()) is not None:
+        if (group := _live_group()) is not None:
             run = thread.run
             thread.run = lambda: group._run(run)
         start_thread(thread)
 
     def create(sock: socket.socket, *arguments: Any, **options: Any) -> None:
-        group = current_group()
+        group = _live_group()
         create_socket(sock, *arguments, **options)
         if group is not None:
             with group._lock:
                 group._sockets.add(sock)
 
     def wait(condition: threading.Condition, timeout: float | None = None) -> bool:
-        if (group := current_group()) is None:
+        if (group := _live_group()) is None:
             return wait_on_condition(condition, timeout)
         group._waits[threading.get_ident()] = condition
         try:
             return wait_on_condition(condition, timeout)
         finally:
             del group._waits[threading.get_ident()]
-            current_group()
+            _live_group()
 
     threading.Thread.start = start
     socket.socket.__init__ = create
