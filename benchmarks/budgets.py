@@ -98,6 +98,7 @@ BUDGETS = {
         Budget("commit_cpu_ddp", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; DDP", RATIO, tolerance=1.2),
         Budget("commit_cpu_fsdp", 0.21, "Transparent mode: CPU time at the commit point, relative to the script's; FSDP2", RATIO, tolerance=1.2),
         Budget("commit_cpu_lora", 0.16, "Transparent mode: CPU time at the commit point, relative to the script's; LoRA", RATIO, tolerance=1.2),
+        Budget("history_step_ratio", 1.2, "Transparent mode: a step's CPU time with a history of 100,000 dicts, relative to none", RATIO, tolerance=1.2),
         Budget("drill_cpu_ratio", 0.8, "A drill's CPU time, relative to the imports", RATIO, tolerance=1.5),
         Budget("sharded_recovery_ratio", 0.6, "Transparent mode: recovery of compiled FSDP2 relative to torchrun's restart", RATIO, tolerance=1.5),
         Budget("snapshot_10x_ms", 1.5, "Transparent mode: growth of the snapshot's time with ten times the rows", RATIO, of="snapshot_ms", tolerance=2.5),
@@ -134,6 +135,7 @@ BUDGETS = {
     ),
     "scaling": (
         Budget("simulate_ratio", 12, "Growth of `keepstep simulate`'s time with ten times the input", "{:.1f}"),
+        Budget("report_peak_mb", 500, "Memory of `keepstep report` for 512 ranks and 100,000 steps", "{:.0f} MB"),
         Budget("report_ratio", 12, "Growth of `keepstep guarantee report`'s time with ten times the input", "{:.1f}"),
     ),
     "clocks": (
@@ -195,7 +197,7 @@ REQUIRED_FIGURES = {
     "transparent": (
         *("step_ratio", "short_step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
         *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
-        "drill_cpu_ratio",
+        *("drill_cpu_ratio", "history_step_ratio"),
         *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "medium_step_ratio", "long_step_ratio"),
     ),
     "sharded": (
@@ -217,7 +219,7 @@ REQUIRED_FIGURES = {
     ),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
     "large_job": ("ranks", "recovery_cpu_s", "recovery_growth", "extra_sockets"),
-    "scaling": ("simulate_ratio", "report_ratio"),
+    "scaling": ("simulate_ratio", "report_ratio", "report_peak_mb"),
     "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),
     "localise": (
         "precision_100k",

@@ -57,6 +57,7 @@ TABLES = {
         "Snapshot per step, 500,000 rows (mean)": "{snapshot_10x_ms:.1f} ms",
         "Snapshot per step, 48 layers (mean)": "{snapshot_deep_ms:.1f} ms",
         "Snapshot per step, 10,000 kept loss tensors (mean)": "{snapshot_history_ms:.1f} ms",
+        "A step's CPU time with a history of 100,000 dicts, relative to none": "{history_step_ratio:.2f}",
         "Kill until the next new step, compiled FSDP2: Keepstep, torchrun, ratio": "{sharded_recovery_s:.1f} s, {sharded_restart_s:.1f} s, {sharded_recovery_ratio:.2f}",
         "Kill until the next new step: Keepstep, torchrun": "{recovery_s:.1f} s, {restart_s:.1f} s",
         "Recovery speed-up": "{recovery_speedup:.1f}",
@@ -137,6 +138,7 @@ TABLES = {
         "`keepstep simulate`: ratio": "{simulate_ratio:.1f}",
         "`keepstep guarantee report`: CPU time, and with ten times the ledger": "{report_s:.1f} s, {report_10x_s:.1f} s",
         "`keepstep guarantee report`: ratio": "{report_ratio:.1f}",
+        "`keepstep report` for 512 ranks and 100,000 steps: peak memory": "{report_peak_mb:.0f} MB",
     },
     "clocks": {
         **{
