@@ -223,3 +223,16 @@ def test_listener_needs_the_token_and_idle_clients_do_not_lock_workers_out(nodes
         assert len(stream.read()) <= handshake.BANNER_BYTES  # it was closed
     for sock in idle:
         sock.close()
+
+
+def test_failed_lookups_are_logged():
+    def refuse(*_):
+        raise ConnectionRefusedError("nobody listens")
+
+    lines = []
+    assert MirrorClient(refuse, refuse, lines.append).lookup(3, None) == []
+    assert MirrorClient(refuse, lambda *_: b'["a"]', lines.append).lookup(3, None) == []
+    assert lines == [
+        "cannot look up the mirrors of rank 3: nobody listens",
+        "cannot open the mirror of rank 3 on a: nobody listens",
+    ]
