@@ -27,7 +27,7 @@ class Hello:
 
     A worker has one "control" connection, any number of "store" connections and one "pulse" connection. The
     last is the liveness socket, which carries no data and closes when the process starts to exit.
-    On a "segment" connection, it sends the path of a segment that a cleanup has removed, and gets its descriptor.
+    On a "segment" connection, it sends the path of a segment or mirror that it cannot open, and gets its descriptor.
     A "fetch" connection carries one `Fetch` and its reply, also for a drill or a prestarted process.
     """
 

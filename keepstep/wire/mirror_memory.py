@@ -7,18 +7,23 @@ keep one descriptor per mapping.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
 import os
 import resource
 import weakref
+from collections.abc import Callable
 
 from keepstep.wire.mirrors import MirrorFile
 
 WINDOW_BYTES = 64 << 20  # the unit of mapping and pinning; no extent crosses a multiple of it
+_FILE_NAME = "keepstep-mirror"
 _MFD_CLOEXEC = 1
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
+
+RequestFile = Callable[[str], int]  # returns the agent's descriptor for a path
 
 _Window = ctypes.c_ubyte * WINDOW_BYTES
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -31,7 +36,7 @@ def create_file() -> int:
         raise OSError("the size of files is limited (ulimit -f)")
     if not hasattr(_libc, "memfd_create"):
         raise OSError("the C library has no memfd_create")
-    return _call("memfd_create", b"keepstep-mirror", _MFD_CLOEXEC)
+    return _call("memfd_create", _FILE_NAME.encode(), _MFD_CLOEXEC)
 
 
 def describe_file(descriptor: int) -> MirrorFile:
@@ -40,9 +45,28 @@ def describe_file(descriptor: int) -> MirrorFile:
     return MirrorFile(pid=os.getpid(), descriptor=descriptor, device=status.st_dev, inode=status.st_ino)
 
 
-def open_file(file: MirrorFile) -> int:
-    """Open the file of another process of the same user, and return its descriptor. Raises OSError."""
-    descriptor = _call("open", b"/proc/%d/fd/%d" % (file.pid, file.descriptor), os.O_RDWR | os.O_CLOEXEC)
+def own_descriptor(path: str) -> int | None:
+    """Return this process's descriptor for a path from `open_file`, or None if that is not a mirror's memory."""
+    folder, _, number = path.rpartition("/")
+    with contextlib.suppress(OSError, ValueError):
+        if folder == f"/proc/{os.getpid()}/fd" and os.readlink(path).startswith(f"/memfd:{_FILE_NAME} "):
+            return int(number)
+    return None
+
+
+def open_file(file: MirrorFile, request_file: RequestFile | None = None) -> int:
+    """Open the file of another process of the same user, and return its descriptor. Raises OSError.
+
+    An ordinary user's warm-up leaves a replacement in a user namespace, from which /proc denies that.
+    It then asks the agent through `request_file`.
+    """
+    path = f"/proc/{file.pid}/fd/{file.descriptor}"
+    try:
+        descriptor = _call("open", path.encode(), os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        if request_file is None:
+            raise
+        descriptor = request_file(path)
     status = os.fstat(descriptor)
     if (status.st_dev, status.st_ino) != (file.device, file.inode):
         os.close(descriptor)

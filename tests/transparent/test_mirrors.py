@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import os
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -159,3 +161,14 @@ def test_rank_that_cannot_be_mirrored_trains_on_and_is_reported_as_unprotected(
     assert outcome.exit_code == 0, outcome.describe()
     [reason] = failed_checks(outcome)
     assert "no mirror does" in reason and why in reason
+
+
+def test_replacement_of_an_ordinary_user_shares_its_mirrors_memory(fsdp_baseline: Outcome) -> None:
+    with tempfile.TemporaryDirectory() as folder:  # other users cannot enter tmp_path
+        os.chmod(folder, 0o755)
+        environment = {**FSDP.environment, "HOME": folder}
+        job = dataclasses.replace(FSDP, preload=None, unprivileged=True, environment=environment)
+        outcome = run_protected(Path(folder, "job"), job, [Kill(8), Kill(14)])
+        assert_equivalent(fsdp_baseline, outcome)
+        logs = [path.read_text() for path in outcome.run_dir.glob("logs/worker-*.stderr")]
+        assert len(logs) > job.ranks and not [log for log in logs if "uses TCP" in log]

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 from keepstep.agent.store import GenerationStore, StoreSession
 from keepstep.agent.workers.liveness import detect_fatal_signal
 from keepstep.errors import WireError
+from keepstep.wire import mirror_memory
 from keepstep.wire.agent_socket import abstract_address, peer_credentials
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame
@@ -196,8 +197,11 @@ class WorkerSocket:
     async def _serve_segment(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        path = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
-        if path and (descriptor := self._service.segment_descriptor(os.fsdecode(path))) is not None:
+        path = os.fsdecode(await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S) or b"")
+        descriptor = self._service.segment_descriptor(path)
+        if descriptor is None:
+            descriptor = mirror_memory.own_descriptor(path)
+        if descriptor is not None:
             with writer.get_extra_info("socket").dup() as sock:
                 socket.send_fds(sock, [b"\0"], [descriptor])
 

@@ -19,6 +19,7 @@ from keepstep.errors import KeepstepError
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.dial import SocketCallback
 from keepstep.wire.identity import pid_scope
+from keepstep.wire.mirror_memory import RequestFile
 from keepstep.wire.mirrors import (
     MirrorEntry,
     MirrorGet,
@@ -45,6 +46,7 @@ class MirrorClient:
         dial: Opens an authenticated connection to the mirror listener of a node, optionally at a given address.
         locate: Returns a JSON list of the nodes that hold a mirror of a rank. It also gets `Fetch.replicas`.
         log: Receives each reason for a slower path or a failed lookup once, on any thread.
+        request_file: See `keepstep.wire.mirror_memory.open_file`.
     """
 
     def __init__(
@@ -52,10 +54,12 @@ class MirrorClient:
         dial: Callable[[str, SocketCallback, str | None], socket.socket],
         locate: Callable[[int, Sequence[int]], bytes | None],
         log: Callable[[str], None],
+        request_file: RequestFile | None = None,
     ) -> None:
         self._dial = dial
         self._locate = locate
         self._log = log
+        self._request_file = request_file
         self._warnings: set[str] = set()
         self._discarding: dict[tuple[str, int], threading.Thread] = {}
 
@@ -84,7 +88,7 @@ class MirrorClient:
         def join(connection: BulkConnection, address: str, writer_number: int) -> None:
             self._open(node, MirrorJoin(rank=rank, writer=writer_number), connection, address)
 
-        return MirrorWriter(node, open_mirror, join, self.warn)
+        return MirrorWriter(node, open_mirror, join, self.warn, self._request_file)
 
     def lookup(
         self, rank: int, generation: int | None, near: str = "", replicas: Sequence[int] = ()

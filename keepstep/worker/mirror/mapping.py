@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 import torch
 
 from keepstep.wire import mirror_memory
-from keepstep.wire.mirror_memory import WINDOW_BYTES
+from keepstep.wire.mirror_memory import WINDOW_BYTES, RequestFile
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 from keepstep.worker.transfer.same_host import addresses
@@ -40,7 +40,9 @@ class MirrorMapping:
         has_unfinished_copy: Set this if a GPU may still write here. The memory then stays pinned for good.
     """
 
-    def __init__(self, file: MirrorFile, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, file: MirrorFile, warn: Callable[[str], None], request_file: RequestFile | None
+    ) -> None:
         self.has_unfinished_copy = False
         self._warn = warn
         self._lock = threading.Lock()
@@ -48,7 +50,7 @@ class MirrorMapping:
         self._pinned: dict[int, torch.device] = {}  # by window
         self._can_pin = True
         self._allocated_bytes = 0
-        self._descriptor = mirror_memory.open_file(file)
+        self._descriptor = mirror_memory.open_file(file, request_file)
         _descriptors.add(self._descriptor)
 
     def view(self, extent: MirrorExtent) -> memoryview:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire.bulk import BulkConnection
+from keepstep.wire.mirror_memory import RequestFile
 from keepstep.wire.mirrors import MAX_KEY_CHARS, MAX_META_BYTES, MirrorEntry, MirrorPut, MirrorReply
 from keepstep.worker.mirror.bodies import (
     GATHER_BYTES,
@@ -77,6 +78,7 @@ class MirrorWriter:
         open_mirror: Opens the main connection, and returns the agent's reply and the mirror's entries.
         join: Opens a data connection, given an address and the writer's number from that reply.
         warn: Tells the user why a slower path is used.
+        request_file: See `keepstep.wire.mirror_memory.open_file`.
 
     Attributes:
         failure: "" while it works, "refused" if the agent lacks memory, and otherwise "unreachable".
@@ -86,7 +88,14 @@ class MirrorWriter:
         sent_bytes: The size of all acknowledged entries, and `sending_s` the time in which any was on its way.
     """
 
-    def __init__(self, node: str, open_mirror: _Open, join: _Join, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        node: str,
+        open_mirror: _Open,
+        join: _Join,
+        warn: Callable[[str], None],
+        request_file: RequestFile | None = None,
+    ) -> None:
         self.node = node
         self.failure = self.reason = ""
         self.entries: dict[str, MirrorEntry] = {}
@@ -94,6 +103,7 @@ class MirrorWriter:
         self.sending_s = 0.0
         self._join = join
         self._warn = warn
+        self._request_file = request_file
         self._mapping: MirrorMapping | None = None
         self._stopped_reading = threading.Event()
         self._changed = threading.Condition()  # guards all that follows
@@ -245,9 +255,9 @@ class MirrorWriter:
         reason = opened.unshared_reason
         if opened.file is not None:
             try:
-                self._mapping = MirrorMapping(opened.file, self._warn)
+                self._mapping = MirrorMapping(opened.file, self._warn, self._request_file)
             except OSError as error:
-                reason = f"the rank cannot open the agent's memory through /proc ({error})"
+                reason = f"the rank cannot open the agent's memory through /proc or its socket ({error})"
         if reason is not None:
             self._warn(f"the mirror on {self.node} uses TCP, which is slower than shared memory: {reason}")
 

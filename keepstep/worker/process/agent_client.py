@@ -90,6 +90,10 @@ class Identity:
             if os.fstat(descriptor).st_uid == os.geteuid():
                 return descriptor
             os.close(descriptor)
+        return self.request_file(path)
+
+    def request_file(self, path: str) -> int:
+        """Return the agent's descriptor of a segment, or of a mirror's memory. Raises OSError."""
         with socket.socket(socket.AF_UNIX) as agent:
             agent.settimeout(HANDSHAKE_TIMEOUT_S)
             connect_to_agent(agent, self.socket_path)
@@ -97,7 +101,7 @@ class Identity:
             framing.send_frame(agent, os.fsencode(path))
             _, descriptors, _, _ = socket.recv_fds(agent, 1, 1)
         if not descriptors:
-            raise FileNotFoundError(errno.ENOENT, "the agent has no such shared-memory segment", path)
+            raise FileNotFoundError(errno.ENOENT, "the agent has no such shared memory", path)
         os.set_inheritable(descriptors[0], False)
         return descriptors[0]
 

@@ -143,6 +143,7 @@ class Session:
             self.directory.dial_mirror,
             lambda rank, replicas: self.link.fetch("mirror", rank, replicas=replicas).data,
             self.log,
+            identity.request_file,
         )
         self.groups = self._make_groups()
         self.groups.on_failure = self._on_collective_failure

@@ -210,3 +210,11 @@ def test_tensors_that_were_not_read_in_time_are_never_stored(monkeypatch):
         released.set()
         writer._thread.join(WAIT_S)
         assert rank.rebuilt_states() == {step: rank.history[step] for step in (1, committed.step)}
+
+
+def test_agent_gives_out_only_the_descriptors_of_mirrors():
+    with open(mirror_memory.create_file()) as mirror, open(__file__) as other:
+        folder = f"/proc/{os.getpid()}/fd"
+        assert mirror_memory.own_descriptor(f"{folder}/{mirror.fileno()}") == mirror.fileno()
+        for path in (f"{folder}/{other.fileno()}", f"{folder}/\0", __file__, ""):
+            assert mirror_memory.own_descriptor(path) is None
