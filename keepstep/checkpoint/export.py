@@ -222,7 +222,12 @@ class Export:
             storage_meta=StorageMeta(save_id=str(uuid.uuid4())),
             version=CURRENT_DCP_VERSION,
         )
-        layout.write_atomically(path / layout.DCP_METADATA, pickle.dumps(metadata))
+        # Only the rank with the claim writes here. Streaming saves it a copy of a large job's metadata.
+        temporary = path / f"{layout.DCP_METADATA}.tmp"
+        with temporary.open("wb") as file:
+            pickle.dump(metadata, file)
+        layout.sync(temporary)
+        temporary.replace(path / layout.DCP_METADATA)
 
 
 def _box(offsets: Shape, shape: Shape) -> ChunkStorageMetadata:

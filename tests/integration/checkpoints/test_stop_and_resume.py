@@ -67,7 +67,7 @@ def stall_next_save(job):
     for step in range(120, saved["step"], -3):
         name = saved["name"].replace(f"{saved['step']:09d}", f"{step:09d}", 1)
         layout.create(prepared := job.folder / name)
-        os.mkfifo(prepared / f"{layout.DCP_METADATA}.tmp")  # PyTorch blocks when it opens this
+        os.mkfifo(prepared / f"{layout.DCP_METADATA}.tmp")  # the last rank blocks when it opens this
         with contextlib.suppress(OSError):  # that save has begun
             stalled.append(prepared.rename(job.checkpoints / name))
     return job.until(lambda: [path for path in stalled if (path / layout.DCP_METADATA_CLAIM).exists()])[0]

@@ -36,9 +36,8 @@ _MAX_FLAT_DEPTH = 4
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
 _CHECK_S, _CHECK_SHARE = 0.001, 0.01  # for whole checks: per capture, plus a share of the time since the last
-_HISTORY_CHECK_S = (
-    0.00025  # in place of `_CHECK_S`. Histories have their own allowance, which pools cannot use up.
-)
+# In place of `_CHECK_S`. Histories have their own allowance, which pools cannot use up.
+_HISTORY_CHECK_S = 0.00025
 _ROTATION_BYTES_PER_CAPTURE = 32 << 10
 # Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
 _MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20

@@ -14,6 +14,7 @@ from tests.unit.transparent.snapshot.running import ENVIRONMENT, PYTHONS, SCRIPT
 # Python 3.11 lacks the first, the next two describe nothing, "rule" counts by its rules, and the others need a script.
 WITHOUT_SPECIMEN = {"_Batched", "_Unfinished", "problem", "rule", "stored", "variables"}
 WITHOUT_SPECIMEN |= {"KeepOwn"}  # only for other libraries' types: see test_library_rules.py
+WITHOUT_SPECIMEN |= {"block", "history"}  # these arise only over several captures: see test_histories.py
 
 
 def run(python, lists, folder):
