@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from benchmarks.support.common import ROOT
-from keepstep.agent import store
 from keepstep.wire.framing import MAX_FRAME_BYTES
 
 FULL_RANKS = 2048
@@ -24,7 +23,8 @@ def test_rehearsal_recovers_with_traffic_that_fits_2048_ranks(tmp_path):
     scale = FULL_RANKS / figures["ranks"]
 
     assert 0 < figures["store_value_bytes"] * scale < MAX_FRAME_BYTES / 2  # a reply is in base64
-    assert 0 < figures["store_keys"] * scale < store.MAX_KEYS
+    # Groups leave no keys of their members behind. One each would make 44 per rank in two generations.
+    assert 0 < figures["store_keys"] / figures["ranks"] < 16
     # If each rank wrote a table of all ranks, that alone would take 7 kB per rank here.
     assert 0 < figures["store_written_bytes"] / figures["ranks"] < 6000
     # Only a rank's last node, its backup nodes and its mirror's nodes are asked, of the twelve others.
