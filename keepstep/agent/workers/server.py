@@ -197,7 +197,8 @@ class WorkerSocket:
     async def _serve_segment(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        path = os.fsdecode(await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S) or b"")
+        request = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
+        path = os.fsdecode(request or b"")
         descriptor = self._service.segment_descriptor(path)
         if descriptor is None:
             descriptor = mirror_memory.own_descriptor(path)
