@@ -20,9 +20,10 @@ def test_adopted_controller_stops_with_its_node(tmp_path: Path, folder: str, end
     """Regression: after an agent restart, Ctrl-C on all nodes left the controller running."""
     place = RunDirectory(tmp_path / folder)
     place.make()
-    asleep = [sys.executable, "-c", "import time; time.sleep(60)", str(place)]
-    with subprocess.Popen(asleep, start_new_session=True) as controller:
+    asleep = [sys.executable, "-c", "import time; print(flush=True); time.sleep(60)", str(place)]
+    with subprocess.Popen(asleep, start_new_session=True, stdout=subprocess.PIPE) as controller:
         try:
+            controller.stdout.readline()  # Popen can return before /proc shows the command line
             place.publish_address("http://127.0.0.1:9", "j", "a-token-of-the-tests-only")
             address = json.loads(place.address_file.read_text())
             write_private(place.address_file, json.dumps({**address, "pid": controller.pid}))
