@@ -24,12 +24,12 @@ class SimulatedFabric:
         self._arrivals: dict[socket.socket, dict[str, Any]] = {}
 
     def await_ranks(self) -> list[dict[str, Any]]:
-        """Wait until every rank has arrived, and return their messages in the order of the ranks."""
+        """Wait until every rank has arrived, and return their messages."""
         while len(self._arrivals) < self._world_size:
             self._check()
             for key, _ in self._selector.select(_POLL_S):
                 self._read(key.data)
-        return sorted(self._arrivals.values(), key=lambda arrival: arrival["rank"])
+        return list(self._arrivals.values())
 
     def release(self, result: int) -> None:
         for connection in self._arrivals:

@@ -9,7 +9,6 @@ import gc
 import ipaddress
 import multiprocessing
 import os
-import resource
 import secrets
 import signal
 import sys
@@ -31,11 +30,11 @@ from benchmarks.rehearsal.rank import PEER_LOST
 from benchmarks.rehearsal.traffic import TrafficPeaks
 from benchmarks.rehearsal.workload import RANKS_PER_NODE, ModelTable
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.workers import cleanup
+from keepstep.agent.workers import cleanup, limits
 from keepstep.cli.main import main as keepstep_main
 from keepstep.client import job as client
 from keepstep.core.state.nodes import SPARE_LABEL
-from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror import writer as mirror_writer
 from tests.support.certificates import Authority
@@ -98,7 +97,7 @@ class Rehearsal:
         self._begin_phase("starting")
 
     def run(self) -> RehearsalResult:
-        """Raises RehearsalError."""
+        """Run all phases, and end all processes. Raises RehearsalError if the job fails."""
         try:
             self._launch()
             self._await_verification()
@@ -117,13 +116,11 @@ class Rehearsal:
 
     def _launch(self) -> None:
         folder = self._folder
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        limits.raise_open_files()
         torch.set_num_threads(1)
         table = ModelTable()
         tls = Authority(folder / "authority").issue("node")
-        (folder / "token").touch(mode=0o600)
-        (folder / "token").write_text(secrets.token_hex(32))
+        write_private(folder / "token", secrets.token_hex(32))
         (folder / "train.py").touch()
         security = [f"--token-file={folder}/token", f"--tls-cert={tls.cert}", f"--tls-key={tls.key}"]
         security.append(f"--tls-ca={tls.ca}")

@@ -192,7 +192,6 @@ class SimulatedWorker:
         sockets = len(process.open_sockets()) - 1 + process.simulated_sockets  # without `_fabric`
         arrival = {
             "value": value,
-            "rank": self._rank,
             "knows_replicas": self._tensors.peers.own is not None,
             "extra_sockets": sockets - self._script_sockets - (self._session.world_size - 1),
         }
