@@ -273,5 +273,6 @@ def _unbuildable(type_name: str, waypoints: int) -> Problem:
     return Problem(
         f"a new {type_name}",
         f"a replacement can only get it by running the step that made it, and {cause}",
-        "Create them before training, or delete each before the next optimizer.step().",
+        "Create them before training, delete each before the next optimizer.step(), or turn off the feature that "
+        "makes them.",
     )

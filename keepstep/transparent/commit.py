@@ -64,7 +64,7 @@ MISALIGNED = (
 )
 COMMUNICATES_LATE = (
     "the optimizer communicates in an update although it did not in its first, so a failure there could not be "
-    "repaired. Move these collectives out of optimizer.step()."
+    "repaired. Use another optimizer, or move these collectives out of optimizer.step()."
 )
 FIRST_COMMUNICATION = "the first update of an optimizer that communicates cannot be repeated"
 UNCOVERED = "no other rank holds {state}, and no mirror does: {why}"

@@ -53,7 +53,7 @@ IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer 
 IN_GRAPH = "optimizer.step() is captured in a CUDA graph, whose replays Keepstep cannot see."
 DEFERRED_ARGUMENTS = (
     "the optimizer communicates, and its step() takes a closure and further arguments. "
-    "Put them in its parameter groups."
+    "Use another optimizer, or put them in its parameter groups."
 )
 REPEATED_CLOSURE = (
     "the optimizer evaluates its closure more than once in a step, as LBFGS does. "

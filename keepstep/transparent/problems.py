@@ -18,7 +18,7 @@ class Problem:
     Attributes:
         path: Where the script holds it, such as `train().loader._queue`.
         reason: Why it cannot be captured.
-        fix: What the user can change.
+        fix: What the user can change. In a library's code, that is `library_fix`.
     """
 
     path: str
@@ -39,6 +39,14 @@ class InexactRestoreError(RestoreError):
     def __init__(self, reason: str, extra: object) -> None:
         super().__init__(reason)
         self.extra = extra
+
+
+def library_fix(library: str, owner: str) -> str:
+    """Return the advice for a problem in a library's class, function or module `owner`, which the user cannot edit."""
+    return (
+        f"This belongs to {owner} of the library {library}. "
+        "Turn that feature off or use another, or ask Keepstep's maintainers to support it."
+    )
 
 
 def list_reasons(reasons: Sequence[Problem | str], limit: int) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from keepstep.transparent.census.inventory import LibraryInventory
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
 from keepstep.transparent.collector import collector_paused
+from keepstep.transparent.problems import library_fix
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
 
@@ -19,7 +20,6 @@ MAX_CREDIT_S = 1.0
 WITHHELD_STEPS = 10  # keeps a reason that comes and goes from changing the status at every step
 #: What an incident calls the state that is compared in slices.
 LIBRARY_STATE = "objects deep inside the globals of libraries"
-FIX = "Keep this state in the script's own objects"
 
 _prepared: LibraryInventory | None = None
 
@@ -209,7 +209,7 @@ class Census:
                 if is_equal:
                     inventory.watch_new(change)
                 else:
-                    self._fail(f"{variable} changes, but cannot be captured: {reason}. {FIX}")
+                    self._fail_for(variable, f"changes, but cannot be captured: {reason}")
                 continue
             if not is_equal:
                 self._optional.pop(variable, None)
@@ -229,14 +229,20 @@ class Census:
             if self._heap.abandoned.pop(variable, None) is not None:
                 for change in replacements:
                     inventory.watch_new(change)
-        for (module, name), reason in self._heap.abandoned.items():
-            self._fail(f"{module}.{name} changes, but cannot be captured: {reason}. {FIX}")
+        for abandoned, reason in self._heap.abandoned.items():
+            self._fail_for(abandoned, f"changes, but cannot be captured: {reason}")
         for change, is_equal in changes:
             if not inventory.leads_to(change.variable, change.obj):
                 continue
             if is_equal:
                 inventory.watch_new(change)
             else:
-                self._fail(f"{change.variable} changes inside an object that a snapshot cannot enter. {FIX}")
+                self._fail_for(change.variable, "changes inside an object that a snapshot cannot enter")
         for variable in inventory.too_large[:1]:
-            self._fail(f"{variable} holds more data than the census can watch. {FIX}")
+            self._fail_for(variable, "holds more data than the census can watch")
+
+    def _fail_for(self, variable: tuple[str, str], finding: str) -> None:
+        """Report a library's global, given as (module, name)."""
+        module, name = variable
+        fix = library_fix(module.partition(".")[0], f"the module {module}")
+        self._fail(f"{module}.{name} {finding}. {fix.removesuffix('.')}")

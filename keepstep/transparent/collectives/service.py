@@ -81,7 +81,7 @@ _NO_REPLAY = ReplayPlan({})
 USES_STORE = Problem(
     "the default store",
     "its keys are lost in a recovery",
-    "Use collectives instead after the first optimizer step.",
+    "Use collectives instead after the first optimizer step, or turn off the feature that uses the store.",
 )
 TIMED_OUT = ("its timeout has expired, so it cannot be used again", "Raise the timeout.")
 LATE_RANK = "a rank did not reach optimizer.step() within the process group's timeout of {limit_s:g} s. Raise the timeout."

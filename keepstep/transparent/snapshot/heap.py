@@ -19,6 +19,7 @@ from keepstep.transparent import clocks, cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
+from keepstep.transparent.snapshot.attribution import Attribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
 from keepstep.transparent.snapshot.images.image import (
@@ -128,6 +129,7 @@ class Heap:
         self.adopted: set[tuple[str, str]] = set()
         self.abandoned: dict[tuple[str, str], str] = {}
         self.assumptions = Assumptions()
+        self._problems: list[Problem] = []  # of the last walk's objects
         self._omissions: tuple[str, ...] = ()
         self._omission_reasons: set[str] = set()
         self._unchecked_containers: tuple[int, ...] = ()  # as of the last walk
@@ -175,10 +177,7 @@ class Heap:
                     self._walk(frames, extra, with_storages=True)
                 problems = [] if self._isolated else self._stack.problems(frames)
                 problems += self._threads.problems(lambda key: walker.node(key).born <= self._established)
-                where = paths(self._root, walker.node, walker.problems)
-                problems += [Problem(path, *walker.problems[key]) for key, path in where.items()][
-                    :_MAX_REPORTED
-                ]
+                problems += self._problems
                 native = self._native_counts()
                 if walker.capture.bulk.unstored > _MAX_UNSTORED:
                     problems += self._unstored_problems()
@@ -299,7 +298,9 @@ class Heap:
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys(), walker.added)
         walker.added.clear()
-        self._update_omissions()
+        attribution = Attribution(self._root, walker.node, frames)
+        self._problems = attribution.problems(walker.problems, _MAX_REPORTED)
+        self._update_omissions(attribution)
         self._unchecked_containers = capture.bulk.unchecked()
         header = SnapshotHeader(
             self._root,
@@ -319,14 +320,12 @@ class Heap:
         )
         return alive
 
-    def _update_omissions(self) -> None:
+    def _update_omissions(self, attribution: Attribution) -> None:
         """Name one object for each reason. Finding a path takes long, so only when the reasons have changed."""
         keys = {reason: key for key, reason in self._walker.omissions.items()}
         if keys.keys() != self._omission_reasons:
-            where = paths(self._root, self._walker.node, keys.values())
-            self._omissions = tuple(
-                sorted(f"{where[key]}: {reason}" for reason, key in keys.items() if key in where)
-            )
+            reasons = {key: reason for reason, key in keys.items()}
+            self._omissions = tuple(sorted(attribution.omissions(reasons)))
             self._omission_reasons = set(keys)
 
     def _roots(self, frames: Sequence[FrameType], extra: object) -> dict[str, Any]:

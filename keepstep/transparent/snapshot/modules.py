@@ -48,6 +48,15 @@ def is_user_namespace(namespace: dict[str, Any]) -> bool:
     return type(path) is str and name.partition(".")[0] not in _LIBRARIES and _is_user_file(path)
 
 
+def library_of(namespace: dict[str, Any]) -> str | None:
+    """Return the package whose module has these globals, unless it is the user's, Python's or Keepstep."""
+    name = namespace.get("__name__")
+    if type(name) is not str or is_user_namespace(namespace):
+        return None
+    package = name.partition(".")[0]
+    return None if package == "keepstep" or package in sys.stdlib_module_names else package
+
+
 def is_user_module(module: object) -> bool:
     """Return whether a snapshot holds the globals of `module`."""
     return issubclass(type(module), ModuleType) and is_user_namespace(namespace_of(module))

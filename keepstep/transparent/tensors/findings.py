@@ -86,7 +86,7 @@ def uncarried(what: str) -> NoReplica:
     return NoReplica(
         "optimizer",
         f"its update changes a {what} in its attributes or groups, which cannot be copied from a replica",
-        "Keep that value outside the optimizer, and change it after optimizer.step().",
+        "Use another optimizer, or keep that value outside it and change it after optimizer.step().",
     )
 
 

@@ -24,13 +24,13 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.problems import Problem
+from keepstep.transparent.problems import Problem, library_fix
 from keepstep.transparent.snapshot.interpreter.liveness import ANY, live_names
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
 from keepstep.transparent.snapshot.large_data.bulk import LARGE
 from keepstep.transparent.snapshot.layout import InstanceLayout, layout_of
-from keepstep.transparent.snapshot.modules import namespace_of
+from keepstep.transparent.snapshot.modules import library_of, namespace_of
 
 _MAX_OUTPUT_FIELDS = 64
 # Native code or a library may hold such an object and use it, although the variable is never read.
@@ -181,7 +181,7 @@ class Stack:
             Problem(
                 f"{frame.f_code.co_filename}:{frame.f_lineno}",
                 "this line reaches optimizer.step() through C code, such as map() or sum(), whose progress cannot be read",
-                "Write the loop as a for statement.",
+                _loop_fix(frame),
             )
             for frame in frames
             if id(frame) in callees and self.waits_in_c(frame, callees[id(frame)])
@@ -244,6 +244,12 @@ class Stack:
             return UNREAD
         self.unread.add(id(value))
         return value
+
+
+def _loop_fix(frame: FrameType) -> str:
+    if library := library_of(frame.f_globals):
+        return library_fix(library, f"{frame.f_code.co_qualname}()")
+    return "Write the loop as a for statement."
 
 
 def _labelled(frames: Sequence[FrameType]) -> list[tuple[str, FrameType]]:
