@@ -131,6 +131,7 @@ class Heap:
         self.assumptions = Assumptions()
         self._problems: list[Problem] = []  # of the last walk's objects
         self._omissions: tuple[str, ...] = ()
+        self._object_omissions: tuple[str, ...] = ()
         self._omission_reasons: set[str] = set()
         self._unchecked_containers: tuple[int, ...] = ()  # as of the last walk
         self._unchecked: tuple[tuple[int, ...], tuple[Hashable, ...]] = ((), ())  # containers and arrays
@@ -195,6 +196,7 @@ class Heap:
     def release(self) -> None:
         """Free the last capture and the script's objects that it keeps alive. No capture follows."""
         self._walker = HeapWalker(self._storages, isolated=self._isolated)
+        self._threads = HelperThreads(self._stack)
         self._pages = ()
         self._image = None
 
@@ -325,8 +327,10 @@ class Heap:
         keys = {reason: key for key, reason in self._walker.omissions.items()}
         if keys.keys() != self._omission_reasons:
             reasons = {key: reason for reason, key in keys.items()}
-            self._omissions = tuple(sorted(attribution.omissions(reasons)))
+            self._object_omissions = tuple(sorted(attribution.omissions(reasons)))
             self._omission_reasons = set(keys)
+        of_threads = () if self._isolated else self._threads.survey(self._walker, self._root)
+        self._omissions = self._object_omissions + of_threads
 
     def _roots(self, frames: Sequence[FrameType], extra: object) -> dict[str, Any]:
         if self._isolated:
@@ -411,7 +415,7 @@ class Heap:
             RestoreError: If it is impossible. The process is then unusable.
         """
         try:
-            with collector_paused(), self._threads.held(image.table[image.header.root].meta):
+            with collector_paused(), self._threads.held(image.table[image.header.root].meta, self._walker):
                 clocks.continue_from(reading)
                 return self._restore(image, self._stack.script_frames(stack))
         except RestoreError:
@@ -425,6 +429,7 @@ class Heap:
     def _restore(self, image: Image, frames: Sequence[FrameType]) -> object:
         if image.site != self._stack.site(frames):
             raise RestoreError("the script is at another call of optimizer.step()")
+        leftovers = [] if self._isolated else self._threads.await_leftovers(image.header.omissions)
         self._import_roots(image)
         walker = self._walker
         alive = self._walk(frames, None, with_storages=False)
@@ -449,8 +454,8 @@ class Heap:
             self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)
             for module, name in adoptions(image):
                 _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
-        if image.header.omissions:
-            reasons = filter(None, (*image.header.omissions, self.assumptions.unverified))
+        if image.header.omissions or leftovers:
+            reasons = filter(None, (*image.header.omissions, *leftovers, self.assumptions.unverified))
             self.assumptions = dataclasses.replace(self.assumptions, unverified="; ".join(reasons))
         builder.retire_unused()
         del alive

@@ -1,6 +1,7 @@
 """The other threads that run the user's code. One that waits for work is part of a snapshot, and any other is a problem.
 
 A replacement's setup starts the same thread, which gets the captured variables while it waits at the same place.
+`thread_survey` judges the threads of libraries.
 """
 
 from __future__ import annotations
@@ -13,26 +14,36 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from keepstep.transparent import cpython, sandbox
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.interpreter.stack import Stack
+from keepstep.transparent.snapshot.interpreter.thread_effects import is_searched
+from keepstep.transparent.snapshot.interpreter.thread_survey import (
+    ThreadSurvey,
+    relevant_frames,
+    wake_consumers,
+)
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import is_user_namespace
+from keepstep.transparent.snapshot.walker import HeapWalker
 
 _PREFIX, _SOURCE = "thread ", "<waits for>"
 _WAITS = (queue.Queue.get.__code__, threading.Event.wait.__code__)
+_PUT = queue.Queue.put.__code__
 _CONDITION_WAIT = threading.Condition.wait.__code__
 # How long threads get to become idle: before the first capture, and in a replacement or drill.
 _START_S, _RESTORE_S, _POLL_S = 0.2, 30.0, 0.002
+_LEFTOVER_S = 2.0  # for a warm-up's thread to end, if it had ended on the lost rank
 _FIX = (
     "Start it before training, and let it wait in one Queue.get() or Event.wait() during optimizer.step(). "
     "Prefetch with a DataLoader's workers."
 )
-# These only read tensors, which runs the user's code if it defines an operator or a tensor subclass.
-_COPYING_THREADS = ("keepstep-mirror", "keepstep-transfer")
+# Keepstep's threads run the user's code only to read a tensor subclass, to finalize an object, or for a collective's
+# callback, which the commit point waits for.
+_OWN_THREADS = "keepstep-"
 
 _repeated: set[int] = set()
 
@@ -65,13 +76,9 @@ class _Wait:
     condition: Any
 
 
-def _user_frames(top: FrameType | None) -> list[FrameType]:
+def _user_frames(frames: list[FrameType]) -> list[FrameType]:
     """Return a thread's frames, starting with the outermost one that runs the user's code."""
-    frames = []
-    while top is not None:
-        frames.append(top)
-        top = top.f_back
-    return list(itertools.dropwhile(lambda frame: not is_user_namespace(frame.f_globals), reversed(frames)))
+    return list(itertools.dropwhile(lambda frame: not is_user_namespace(frame.f_globals), frames))
 
 
 def _wait_of(frames: list[FrameType]) -> _Wait | None:
@@ -86,16 +93,33 @@ def _wait_of(frames: list[FrameType]) -> _Wait | None:
 
 
 def _other_stacks() -> dict[int, list[FrameType]]:
-    """Return the frames of the other threads in the user's code, in the order in which they were started."""
+    """Return the other threads' frames, outermost first, in the order in which the threads were started."""
     left_out = {threading.get_ident(), *_repeated}
     tops = sys._current_frames()
+    left_out.update(
+        thread.ident or 0 for thread in threading.enumerate() if thread.name.startswith(_OWN_THREADS)
+    )
     for ident in left_out | _repeated:
         tops.pop(ident, None)
-    stacks = {ident: frames for ident, top in reversed(tops.items()) if (frames := _user_frames(top))}
-    for thread in threading.enumerate() if stacks else ():
-        if thread.ident is not None and thread.name.startswith(_COPYING_THREADS):
-            stacks.pop(thread.ident, None)
-    return stacks
+    return {ident: _frames_up_to(top) for ident, top in reversed(tops.items())}
+
+
+def _frames_up_to(top: FrameType | None) -> list[FrameType]:
+    frames = []
+    while top is not None:
+        frames.append(top)
+        top = top.f_back
+    return frames[::-1]
+
+
+def _user_stacks() -> dict[int, list[FrameType]]:
+    return {ident: frames for ident, stack in _other_stacks().items() if (frames := _user_frames(stack))}
+
+
+def _is_scripts_own(stack: list[FrameType]) -> bool:
+    """Return whether a thread has entered the user's code before any library's."""
+    first = next((frame for frame in stack if is_searched(frame.f_globals)), None)
+    return first is not None and is_user_namespace(first.f_globals)
 
 
 def _poll(condition: Callable[[], bool], timeout_s: float) -> bool:
@@ -116,12 +140,14 @@ class HelperThreads:
         # Of the last `read`: each thread's function, and the address of what each idle one waits for.
         self._functions: dict[int, str] = {}
         self._sources: dict[int, int] = {}
+        self._codes: set[CodeType] = set()  # of the frames that have been read
+        self._survey = ThreadSurvey()
 
     def read(self) -> dict[str, Scope]:
         """Return the variables of the idle threads, without holding them: a signal handler may need their locks."""
         if self._from_setup is None:
             self._from_setup = threading.enumerate()
-            _poll(lambda: all(map(_wait_of, _other_stacks().values())), _START_S)
+            _poll(lambda: all(map(_wait_of, _user_stacks().values())), _START_S)
         if self._restored and sandbox.active():  # a drill must not depend on timing
             _poll(lambda: self._restored <= self._idle().keys(), _RESTORE_S)
         roots, self._sources = {}, {}
@@ -130,11 +156,29 @@ class HelperThreads:
                 scopes = self._stack.read(wait.frames, (wait.blocked, wait.offset))
                 roots[label] = Scope("thread", {_SOURCE: wait.source, **scopes})
                 self._sources[ident] = id(wait.source)
+                self._codes.update(frame.f_code for frame in wait.frames)
         return roots
+
+    def survey(self, walker: HeapWalker, root: int) -> tuple[str, ...]:
+        """After a walk: examine the threads that `read` does not cover, and return the omissions that they cause."""
+        stacks = _other_stacks()
+        for ident in self._functions.keys() & stacks.keys():
+            # The script's own thread is restored or reported already. But a prefetcher stays a problem after its end.
+            is_feeding = ident not in self._sites and any(frame.f_code is _PUT for frame in stacks[ident])
+            if _is_scripts_own(stacks[ident]) and not is_feeding:
+                del stacks[ident]
+        self._survey.update(walker, root, stacks, self._codes, self._from_setup or ())
+        return self._survey.omissions
 
     def problems(self, is_established: Callable[[int], bool]) -> list[Problem]:
         """Return the threads that the last `read` has not made restorable."""
-        return [
+        stacks = _other_stacks() if self._survey.prefetching else {}
+        # The script's own prefetcher is reported as a thread while it runs. A library's is reported as a loader, even
+        # while it is in the user's dataset.
+        own = {ident for ident in self._functions if _is_scripts_own(stacks.get(ident, []))}
+        repeated = [self._survey.prefetching.get(ident) for ident in own]
+        loaders = [problem for problem in self._survey.problems() if problem not in repeated]
+        return loaders + [
             Problem(
                 f"thread {next((other.name for other in threading.enumerate() if other.ident == ident), ident)}",
                 f"it runs {function}() of the script, and only an idle thread of the script's setup can be copied",
@@ -142,10 +186,39 @@ class HelperThreads:
             )
             for ident, function in self._functions.items()
             if ident not in self._sources or not is_established(self._sources[ident])
+            if ident in own or ident not in self._survey.prefetching
         ]
 
+    def await_leftovers(self, omissions: Collection[str]) -> list[str]:
+        """Wait for the warm-up's threads that had ended on the lost rank, and return a reason for each that has not.
+
+        They would change the restored objects. Call it within `held`, before anything is restored.
+
+        Args:
+            omissions: Those of the snapshot. They name the threads that still ran.
+        """
+        restored = {ident for label, (ident, _) in self._idle().items() if label in self._restored}
+        reasons = {
+            ident: f"the warm-up has left a thread in {function}() of the script, which had ended on the lost rank"
+            for ident, function in self._functions.items()
+            if ident not in restored
+        }
+        reasons |= {
+            ident: reason for ident, reason in self._survey.changing.items() if reason not in omissions
+        }
+        reasons |= {
+            ident: f"{found.path}: {found.reason}" for ident, found in self._survey.prefetching.items()
+        }
+
+        def running() -> list[str]:
+            stacks = _other_stacks()
+            return [reason for ident, reason in reasons.items() if relevant_frames(stacks.get(ident, []))]
+
+        _poll(lambda: not running(), _LEFTOVER_S)
+        return running()
+
     @contextlib.contextmanager
-    def held(self, roots: Collection[str]) -> Iterator[None]:
+    def held(self, roots: Collection[str], walker: HeapWalker) -> Iterator[None]:
         """Wait for the threads among a snapshot's `roots` to be idle, and keep them so. Raises RestoreError."""
         self._restored = {label for label in roots if label.startswith(_PREFIX)}
 
@@ -164,6 +237,8 @@ class HelperThreads:
             if self._restored and not _poll(hold_all, _RESTORE_S):
                 raise RestoreError(f"the script's setup has left no idle {', '.join(sorted(self._restored))}")
             yield
+        self._survey.expire()
+        wake_consumers([stack for stack in _other_stacks().values() if not _user_frames(stack)], walker)
 
     def write(self, roots: dict[str, Any]) -> None:
         """The inverse of `read`. Call it within `held`. Raises RestoreError."""
@@ -176,7 +251,7 @@ class HelperThreads:
 
     def _idle(self) -> dict[str, tuple[int, _Wait]]:
         """Return the threads that wait where a replacement's would, by a label that is the same there."""
-        stacks = _other_stacks()
+        stacks = _user_stacks()
         self._functions = {ident: frames[0].f_code.co_name for ident, frames in stacks.items()}
         from_setup = {thread.ident for thread in self._from_setup or () if stacks and thread.is_alive()}
         idle: dict[str, tuple[int, _Wait]] = {}
