@@ -213,7 +213,8 @@ class CommitCoordinator:
         names = [name[:200] for name in assumptions.constant]
         if len(names) > MAX_ASSUMED:
             names[MAX_ASSUMED:] = [f"{len(names) - MAX_ASSUMED} more variables"]
-        report_assumed(self._session, [*names, LIBRARY_STATE], assumptions.unverified)
+        reasons = filter(None, (assumptions.unverified, library_limits.why_restore_is_unverified()))
+        report_assumed(self._session, [*names, LIBRARY_STATE], "; ".join(reasons))
 
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""

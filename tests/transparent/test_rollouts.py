@@ -1,7 +1,7 @@
 """TRL's real trainers and client, with a stand-in for vLLM.
 
-The server samples differently for each request. So the baseline runs last, against a server that has the seeds of the
-rollouts on which the protected job has trained. It gets equal rollouts only if both servers had equal weights.
+The stand-in samples differently for each request. So the baseline runs last, with the seeds of the rollouts on which
+the protected job has trained. It gets equal rollouts only from equal weights, and computes their rewards itself.
 """
 
 from __future__ import annotations
@@ -9,19 +9,22 @@ from __future__ import annotations
 import dataclasses
 import json
 import signal
+import socket
 from itertools import groupby
+
+import pytest
 
 from tests.support.job import free_port
 from tests.support.rollout_server import rollout_server
 from tests.support.waiting import wait_until
 from tests.transparent.harness import (
+    CATCH_UP,
     Call,
     JobDescription,
     Kill,
     Stop,
     assert_continues,
     assert_equivalent,
-    check,
     run_baseline,
     run_protected,
 )
@@ -31,6 +34,7 @@ from tests.transparent.harness.drills import WAIT_S, Drills, drill_results
 # Without TRL, which looks for vLLM when it is imported.
 LIBRARIES = ("transformers.trainer", "transformers.models.llama.modeling_llama", "datasets", "peft")
 ASKED_AGAIN = "asked the vLLM server for rollouts"
+NEW_ENGINE = "has a new vLLM engine"
 CONNECT = "init_weight_transfer_engine"
 
 
@@ -49,9 +53,9 @@ def server_job(trainer, port, *flags, **settings):
     )
 
 
-def trained_seeds(outcome):
+def trained_seeds(outcome, rank=0):
     assert outcome.exit_code == 0, outcome.describe()
-    return json.loads((outcome.outputs / "seeds0.json").read_text())
+    return json.loads((outcome.outputs / f"seeds{rank}.json").read_text())
 
 
 def without_repeats(versions):
@@ -106,11 +110,86 @@ def logged(run_dir, text):
     return sum(path.read_text().count(text) for path in run_dir.glob("logs/*.stdout"))
 
 
-def test_colocated_engine_trains_unprotected(tmp_path):
-    job = JobDescription("trl_rollouts.py", ["GRPO", json.dumps({"max_steps": 4})], preload=LIBRARIES)
-    outcome = check(tmp_path, job)
+@pytest.fixture
+def colocated_job():
+    with socket.create_server(("127.0.0.1", 0)) as usage_server:
+        yield lambda trainer, *flags, **settings: JobDescription(
+            "trl_rollouts.py",
+            [trainer, json.dumps(settings), *flags],
+            preload=LIBRARIES,
+            options=("--require-protection",),
+            environment={"USAGE_PORT": str(usage_server.getsockname()[1])},
+            unverified=NEW_ENGINE,
+            timeout_s=600,
+        )
+
+
+def baseline_with_rollouts_of(outcome, tmp_path):
+    job = outcome.job
+    seeds = json.dumps([trained_seeds(outcome, rank) for rank in range(job.ranks)])
+    job = dataclasses.replace(job, environment={**job.environment, "ENGINE_SEEDS": seeds})
+    return run_baseline(tmp_path / "baseline", job)
+
+
+def assert_labelled_unverified(outcome):
+    assert outcome.incidents
+    for incident in outcome.incidents:
+        assert NEW_ENGINE in incident["unverified"]
+        assert not incident["bit_exact"]
+
+
+def check_colocated(tmp_path, job, plan):
+    outcome = run_protected(tmp_path / "protected", job, plan)
+    assert_equivalent(baseline_with_rollouts_of(outcome, tmp_path), outcome)
+    assert_labelled_unverified(outcome)
+    return outcome
+
+
+def workers_of(outcome, rank):
+    return without_repeats(generation["ranks"][rank] for generation in outcome.ledger("generation"))
+
+
+def test_colocated_grpo_trains_on_the_rewards_of_its_own_completions(tmp_path, colocated_job):
+    plan = [Drills(), Kill(at="sampling"), Kill(at="rewards gathered")]
+    outcome = check_colocated(tmp_path, colocated_job("GRPO", max_steps=18), plan)
+    assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
+    assert len(workers_of(outcome, 0)) == 2, "a survivor restarts only once it has used the lost rollouts"
+    assert "sample from vLLM engines of their own" in outcome.console
+
+
+def test_colocated_rloo_recovers_with_lora_evaluations_and_reused_rollouts(tmp_path, colocated_job):
+    job = colocated_job(
+        "RLOO", "--lora", max_steps=30, steps_per_generation=2, eval_strategy="steps", eval_steps=3
+    )
+    plan = [
+        Drills(),
+        Kill(ranks=(0,), at="evaluated"),
+        Kill(),
+        Kill(at="rewards gathered"),
+        Kill(at=CATCH_UP),
+    ]
+    check_colocated(tmp_path, job, plan)
+
+
+def test_colocated_ranks_with_unequal_turns_survive_a_life_cycle(tmp_path, colocated_job):
+    job = colocated_job("GRPO", "--turns", max_steps=40, gradient_accumulation_steps=2)
+    job = dataclasses.replace(job, checkpoints=tmp_path / "checkpoints")
+    migration = dataclasses.replace(command("migrate", "--rank", "0"), pace_s=4.0)
+    plan = [Drills(), migration, Stop(0, number=signal.SIGTERM, launcher_only=True)]
+    first = run_protected(tmp_path / "first", job, plan)
+    resumed = run_protected(tmp_path / "resumed", job, [Kill(38, at="rewards gathered")], after=first)
+    assert_continues(baseline_with_rollouts_of(resumed, tmp_path), first, resumed)
+    assert_labelled_unverified(first)
+    assert_labelled_unverified(resumed)
+    assert len(workers_of(first, 1)) == 1, "a migration restarts no other rank"
+
+
+def test_sleeping_engine_trains_unprotected(tmp_path, colocated_job):
+    job = dataclasses.replace(colocated_job("GRPO", max_steps=4, vllm_enable_sleep_mode=True), options=())
+    outcome = run_protected(tmp_path / "protected", job)
+    assert_equivalent(baseline_with_rollouts_of(outcome, tmp_path), outcome)
     assert "protection off" in outcome.console
-    assert "runs a vLLM engine in the training process" in outcome.console
+    assert "Set vllm_enable_sleep_mode=False" in outcome.console
     assert logged(outcome.run_dir, "an engine is built") == job.ranks
 
 
@@ -123,3 +202,4 @@ def test_idle_spare_builds_no_engine(tmp_path):
     )
     assert outcome.exit_code == 0, outcome.describe()
     assert logged(outcome.run_dir, "an engine is built") == 2
+    assert "runs a vLLM engine in the training process" in outcome.console

@@ -23,7 +23,7 @@ from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan,
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent import library_limits
-from keepstep.transparent.collectives import channels, objects
+from keepstep.transparent.collectives import channels, objects, samples
 from keepstep.transparent.collectives.async_saves.saves import AsyncSaves
 from keepstep.transparent.collectives.connections.agreement import Agreement, agree
 from keepstep.transparent.collectives.connections.alignment import (
@@ -133,6 +133,7 @@ class Collectives:
         )
         self._log.find_shards = find_shards
         self.saves = AsyncSaves(session, log, self._table, self._issuer)
+        self.samples = samples.SampleRecorder(session, log, self._issuer, self._results)
         self._alignment = AlignmentCheck(self._log, self._table)
         self._task_waiter = TaskWaiter(log, self._issuer, self._alignment, self._gives_up)
         self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
@@ -195,6 +196,7 @@ class Collectives:
     def _install(self) -> None:
         replace_backends(self.create_group, self._supports, self._guard_new_group)
         self._reducers.install()
+        samples.recorder = self.samples
         if self._session.device_type == "cuda":
             self._extend_synchronize()
         install()
@@ -612,6 +614,7 @@ class Collectives:
             self._log.clear()
             self._task_waiter.note_late_tasks()
             self._results.clear()
+            self.samples.clear()
             self._issuer.router.clear()
             self._issuer.routes.clear()
             self.drop_destroyed_groups()

@@ -1,4 +1,4 @@
-"""Reports a job as unprotected if a rank holds a vLLM engine, or a connection for weights that nothing can restore."""
+"""Keeps vLLM's engines out of snapshots, and ends protection for an engine or a communicator that nothing recovers."""
 
 from __future__ import annotations
 
@@ -13,34 +13,52 @@ from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
 from keepstep.transparent import launch, library_limits, sandbox
 from keepstep.transparent.census import exemptions
+from keepstep.transparent.external.api import ExternalResource
+from keepstep.transparent.external.service import adapter_for
 
 ENGINE = (
-    "the script runs a vLLM engine in the training process, which a replacement cannot rebuild. "
-    'Generate on a server instead: in TRL, set vllm_mode="server".'
+    "the script runs a vLLM engine in the training process, and Keepstep cannot give a replacement's engine its "
+    "weights. Let TRL's GRPOTrainer or RLOOTrainer build the engine, or generate on a server."
 )
 COMMUNICATOR = (
     "the script opens a communicator of vLLM, which a recovery cannot reconnect. "
     "Keepstep reconnects only that of TRL's synchronous trainers in server mode."
 )
 
-_is_reconnectable = contextvars.ContextVar("is_reconnectable", default=False)
+_waived_reason: contextvars.ContextVar[str | None] = contextvars.ContextVar("waived_reason", default=None)
+
+
+class InferenceEngine(ExternalResource):
+    """A replacement keeps the engine that its warm-up has built. Between generations, only its weights matter."""
+
+    module = "vllm.entrypoints.llm"
+    classes = ("LLM",)
+    consequence = "a job with a colocated vLLM engine is unprotected"
+
+
+class UsageReport(ExternalResource):
+    """The engine of rank 0 starts a thread that posts statistics, for which a drill would be stopped."""
+
+    module = "vllm.usage.usage_lib"
+    silenced = ("UsageMessage.report_usage",)
+    consequence = "rank 0 is not drilled unless VLLM_NO_USAGE_STATS=1"
 
 
 @contextlib.contextmanager
-def reconnectable() -> Iterator[None]:
-    """Leave protection on for the communicators that this block opens, because the caller can open them again."""
-    token = _is_reconnectable.set(True)
+def recoverable(reason: str) -> Iterator[None]:
+    """Leave protection on for an `ENGINE` or a `COMMUNICATOR` that this block creates, because the caller recovers it."""
+    token = _waived_reason.set(reason)
     try:
         yield
     finally:
-        _is_reconnectable.reset(token)
+        _waived_reason.reset(token)
 
 
 def _construct(reason: str, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    if not _is_reconnectable.get():
-        if sandbox.active() and launch.applies():
-            # An engine may start a process of its own on the first GPU, which an idle spare does not own.
-            launch.await_rank()
+    if sandbox.active() and launch.applies():
+        # An engine may start a process of its own on the first GPU, which an idle spare does not own.
+        launch.await_rank()
+    if reason != _waived_reason.get():
         library_limits.mark_unprotected(reason)
     original(*args, **kwargs)
 
@@ -58,7 +76,7 @@ def _constructor_watch(module: str, class_name: str, reason: str) -> Adapter:
 
 
 def _declare() -> None:
-    exemptions.exempt("vllm", "caches of a client, since a rank that runs an engine is unprotected")
+    exemptions.exempt("vllm", "the state of a client or an engine, of which a replacement has its own")
 
 
 INTEGRATIONS = (
@@ -66,8 +84,10 @@ INTEGRATIONS = (
         name="vLLM",
         distributions=("vllm",),
         tested=(),
-        purpose="Reports a job as unprotected if a rank runs an engine, or sends weights without TRL's server mode.",
+        purpose="Keeps engines out of snapshots. A job that runs one or sends weights without TRL is unprotected.",
         adapters=(
+            adapter_for(InferenceEngine),
+            adapter_for(UsageReport),
             _constructor_watch("vllm.entrypoints.llm", "LLM", ENGINE),
             _constructor_watch(
                 "vllm.distributed.device_communicators.pynccl", "PyNcclCommunicator", COMMUNICATOR

@@ -20,6 +20,7 @@ from keepstep.transparent.sandbox.originals import posix
 _CACHE_VARIABLES = (
     *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "HF_XET_CACHE"),
     *("TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH"),
+    "VLLM_CACHE_ROOT",
 )
 _BASE_VARIABLES = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
 _KERNEL = re.compile(
@@ -139,6 +140,7 @@ def _caches(values: tuple[str, ...], temporary: str, start_directory: str) -> tu
     folders = [f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet")]
     folders += [f"{torch or cache + '/torch'}/hub", f"{cache}/torch/kernels", f"{cache}/torch_extensions"]
     folders += [f"{owning_global}/.triton", f"{owning_global}/.nv", inductor, *filter(None, named)]
+    folders += [f"{cache}/vllm", f"{owning_global}/.cache/flashinfer"]
     canonical = (os.path.realpath(os.path.expanduser(folder)) for folder in folders)
     return tuple(folder for folder in canonical if not paths.within(start_directory, folder))
 

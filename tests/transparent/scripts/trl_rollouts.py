@@ -1,6 +1,8 @@
-"""A trainer of TRL that generates with the stand-in for vLLM: `trl_rollouts.py GRPO|RLOO SETTINGS_AS_JSON [--doomed]`.
+"""A trainer of TRL that generates with the stand-in for vLLM: `trl_rollouts.py GRPO|RLOO SETTINGS_AS_JSON [FLAG ...]`.
 
-With --doomed, the first spare dies once it has taken over a rank and received rollouts.
+--doomed: The first spare dies once it has taken over a rank and received rollouts.
+--lora: Only adapters are trained.
+--turns: A function calls the colocated engine itself, and more often on rank 1, as a loop over tool calls does.
 """
 
 import json
@@ -12,13 +14,15 @@ from pathlib import Path
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "site-packages"))
 
 import datasets
+import peft
 import rollout_marks
 import tiny_lm
 import transformers
 import trl
+import vllm
 from marks import mark
 
-seeds = []  # the server starts each completion with the seed of its request
+seeds = []  # the stand-in starts each completion with the seed of its request
 
 
 def reward(completion_ids, **_):
@@ -28,6 +32,18 @@ def reward(completion_ids, **_):
         os.kill(os.getpid(), signal.SIGKILL)
     seeds.append(completion_ids[0][0])
     return [sum(token % 7 for token in tokens) / 10 for tokens in completion_ids]
+
+
+def take_turns(prompts, trainer):
+    prompt_ids = trainer.processing_class(prompts)["input_ids"]
+    requests = [{"prompt_token_ids": ids} for ids in prompt_ids]
+    for turn in reversed(range(1 + trainer.args.process_index)):
+        results = trainer.vllm_generation.llm.generate(requests, vllm.SamplingParams(max_tokens=12))
+        completion_ids = [result.outputs[0].token_ids for result in results]
+        if turn:  # the reward notes the last
+            seeds.append(completion_ids[0][0])
+    logprobs = [[-4.8] * len(ids) for ids in completion_ids]
+    return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs}
 
 
 rollout_marks.install()
@@ -54,7 +70,10 @@ trainer = getattr(trl, f"{sys.argv[1]}Trainer")(
     reward,
     arguments,
     train_dataset=datasets.Dataset.from_dict({"prompt": tiny_lm.texts(16)}),
+    eval_dataset=datasets.Dataset.from_dict({"prompt": tiny_lm.texts(4)}),
     processing_class=tiny_lm.tokenizer(),
+    peft_config=peft.LoraConfig(task_type="CAUSAL_LM") if "--lora" in sys.argv else None,
+    **({"rollout_func": take_turns} if "--turns" in sys.argv else {}),
 )
 trainer.train()
 tiny_lm.write_history(trainer)

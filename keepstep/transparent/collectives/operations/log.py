@@ -111,6 +111,7 @@ class CollectiveLog:
         task_entries: The incomplete entries of thread pool tasks. Only those may outlast their segment.
         retains: False once no replay can happen.
         is_replayable: False if this rank must restart after a failure, as after a direct collective.
+        follows_samples: Results now depend on samples that a replacement would not draw again; see `samples.py`.
         unlogged: By channel, the number of collectives of this segment that have bypassed the log.
     """
 
@@ -124,6 +125,7 @@ class CollectiveLog:
         self.pending = 0
         self.task_entries: dict[LoggedCollective, SubmitSite] = {}
         self.retains = self.is_replayable = True
+        self.follows_samples = False
         self.unlogged: Counter[str] = Counter()
         self._clock = 0
         self._deliveries = 0
@@ -188,6 +190,8 @@ class CollectiveLog:
         self.task_entries.pop(entry, None)
         entry.call.release()
         channel.completed += 1
+        if self.follows_samples:
+            self.is_replayable = False
         if entry.in_bucket is not None:
             unneeded = result
         elif entry.call.is_shared:
@@ -297,6 +301,7 @@ class CollectiveLog:
         self.channels, self.problems = {}, {}
         self.unlogged.clear()
         self.in_setup, self.is_replayable = False, True
+        self.follows_samples = False
         self._bytes = {True: 0, False: 0}
 
 

@@ -1,14 +1,16 @@
-"""TRL's server mode, in which rank 0 sends weights to a vLLM server and broadcasts its rollouts. Start with `resource`."""
+"""TRL's generation with vLLM, in transparent mode: `resource` for a server, and `colocated` for engines in the ranks."""
 
 from keepstep.transparent.external.service import integration_for
+from keepstep.transparent.integrations.trl.colocated import ColocatedEngines
 from keepstep.transparent.integrations.trl.resource import RolloutServer
 
 INTEGRATIONS = (
     integration_for(
         RolloutServer,
+        ColocatedEngines,
         name="TRL",
         distributions=("trl",),
         tested=("1.20",),
-        purpose="Keeps warm-ups and drills away from the vLLM server, and connects a replacement of rank 0 to it.",
+        purpose="Gives warm-ups and drills the ranks' rollouts, and a replacement a vLLM engine or the server's connection.",
     ),
 )

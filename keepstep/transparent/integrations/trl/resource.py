@@ -84,7 +84,7 @@ class RolloutServer(ExternalResource):
     # ---- in a rank ------------------------------------------------------------------------------
 
     def _connect(self, original: Callable[..., Any], client: Any, /, *args: Any, **kwargs: Any) -> None:
-        with vllm.reconnectable():
+        with vllm.recoverable(vllm.COMMUNICATOR):
             original(client, *args, **kwargs)
         self._connections[client] = WeightConnection(args=args, kwargs=kwargs, was_silenced=False)
         notices.add(ROLLOUTS_MAY_DIFFER)

@@ -15,11 +15,14 @@ class GraphCapture:
     """Stands for one capture of a CUDA graph. No restore can build one, so a warm-up runs the step that made it."""
 
 
+# These packages capture the graphs that they need in each process, and never hand them to the script.
+_SELF_CAPTURING = ("torch._inductor", "vllm.")
+
 _captures: list[GraphCapture] = []
 
 
 def graph_captures() -> tuple[GraphCapture, ...]:
-    """Return this process's captures, apart from those of `torch.compile`, which a replacement repeats by itself."""
+    """Return this process's captures, apart from those that a replacement repeats by itself."""
     return tuple(_captures)
 
 
@@ -32,7 +35,7 @@ def count_graph_captures() -> None:
     def capture_begin(*args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)
         frames = traceback.walk_stack(sys._getframe())
-        if not any(frame.f_globals.get("__name__", "").startswith("torch._inductor") for frame, _ in frames):
+        if not any(frame.f_globals.get("__name__", "").startswith(_SELF_CAPTURING) for frame, _ in frames):
             _captures.append(GraphCapture())
 
     torch_patches.assign(graph_class, "capture_begin", capture_begin)

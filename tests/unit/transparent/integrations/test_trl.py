@@ -35,7 +35,7 @@ def test_silenced_update_gathers_every_parameter():
 
 def test_only_a_communicator_that_nothing_reconnects_ends_protection(monkeypatch):
     monkeypatch.setattr(library_limits, "_unprotected", [])
-    with vllm.reconnectable():
+    with vllm.recoverable(vllm.COMMUNICATOR):
         vllm._construct(vllm.COMMUNICATOR, lambda: None)
     assert library_limits.why_unprotected() is None
     vllm._construct(vllm.COMMUNICATOR, lambda: None)
