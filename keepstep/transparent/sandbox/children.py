@@ -17,6 +17,7 @@ import functools
 import os
 import queue
 import select
+import signal
 import struct
 import subprocess
 import sys
@@ -139,9 +140,13 @@ class _Starter:
 
     def run(self, function: Callable[[], Any], *, blocks: bool = False) -> Any:
         result: Future[Any] = Future()
+        # A program inherits the signal mask of the thread that starts it. `multiprocessing` blocks SIGTERM while it
+        # starts its resource tracker, and a pool could never end workers that had that mask too.
+        blocked_signals = signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
         def task() -> None:
             try:
+                signal.pthread_sigmask(signal.SIG_SETMASK, blocked_signals)
                 result.set_result(function())
             except BaseException as error:
                 result.set_exception(error)
