@@ -66,7 +66,9 @@ def main() -> None:
     catalog.declare()
     sandbox.enter()
     sandbox.fetch_history(rank)
-    guard.install(functools.partial(_stop_before_contact, reporter), is_drill=True)
+    guard.install(
+        functools.partial(_stop_before_contact, reporter), sandbox.scratch_directory(), is_drill=True
+    )
     PrivatePorts(only_if_taken=False)
     catalog.watch()
     threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()

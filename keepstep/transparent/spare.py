@@ -68,7 +68,7 @@ class _Spare:
             rank_environment.await_final()
             return
         self._ran_ahead = True
-        guard.install(self._before_contact, is_drill=False)
+        guard.install(self._before_contact, sandbox.scratch_directory(), is_drill=False)
         if local_rank.cuda_devices() and NVML_CHECK not in os.environ:
             os.environ[NVML_CHECK], self._set_nvml_check = "1", True
 

@@ -159,6 +159,12 @@ def active() -> bool:
     return _current is not None
 
 
+def scratch_directory() -> str:
+    """Return a directory that this process shares with its children, until it leaves the sandbox."""
+    assert _current is not None
+    return _current.view.places.data
+
+
 def is_damaged() -> bool:
     """Whether a cleanup has removed part of this process's sandbox."""
     return _current is not None and _current.view.places.is_damaged()

@@ -22,7 +22,6 @@ class CallerRole(enum.Enum):
     """What is known about the traffic of some code, and of the libraries that it calls."""
 
     KEEPSTEP = enum.auto()
-    MULTIPROCESSING = enum.auto()
     EVENT_LOOP = enum.auto()
     #: Its connections have no effect until they carry a request.
     HTTP_CLIENT = enum.auto()
@@ -38,7 +37,6 @@ class CallerRole(enum.Enum):
 ROLES = {
     "asyncio": CallerRole.EVENT_LOOP,
     "http.client": CallerRole.HTTP_CLIENT,
-    "multiprocessing.connection": CallerRole.MULTIPROCESSING,
     "urllib.request.urlretrieve": CallerRole.DOWNLOADER,
 }
 _OWN_PACKAGES = ("keepstep.wire.", "keepstep.worker.")

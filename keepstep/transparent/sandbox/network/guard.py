@@ -22,7 +22,7 @@ from keepstep.errors import KeepstepError
 from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox.network import downloads
 from keepstep.transparent.sandbox.network.downloads import CallerRole
-from keepstep.transparent.sandbox.network.peers import SocketAddress, socket_inode
+from keepstep.transparent.sandbox.network.peers import ScriptListeners, SocketAddress, socket_inode
 from keepstep.transparent.sandbox.originals import posix
 
 _MAX_REQUEST_LINE_BYTES = 1 << 16
@@ -48,10 +48,11 @@ class ServiceContact:
 
 @dataclass(frozen=True, slots=True)
 class _GuardOwner:
-    """The process that runs the script, and its end of the pipe through which its children report."""
+    """The process that runs the script, and the path of the pipe through which its children report."""
 
     pid: int
-    descriptor: int
+    pipe_path: str
+    listeners: ScriptListeners
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +74,12 @@ class _Guard:
             patches.method(socket.socket, name, self._connect)
         for name in ("send", "sendall"):
             patches.method(socket.socket, name, self._send)
+        patches.method(socket.socket, "bind", self._bind)
         patches.method(socket.socket, "sendto", self._send_to)
         patches.method(socket.socket, "sendmsg", self._send_message)
         patches.on_import({"ssl": self._patch_tls})
         if is_drill:
             patches.on_import({"multiprocessing.spawn": self._patch_spawn})
-        else:
-            patches.method(socket.socket, "bind", self._bind)
 
     def _patch_tls(self, ssl: ModuleType) -> None:
         for name in ("send", "write"):
@@ -95,20 +95,20 @@ class _Guard:
     def __reduce__(self) -> tuple[Any, ...]:
         return _guard_spawned_process, (self.owner, downloads.ROLES)
 
-    def _bind(self, original: Any, sock: socket.socket, address: Any) -> Any:
+    def _bind(self, original: Any, sock: socket.socket, address: Any) -> None:
         own = SocketAddress.from_argument(sock, address)
-        if own is not None and own.port:
+        if own is not None and own.port and not self.is_drill:
             self.report(f"port {own.port}", can_wait=True)
             if not self.patches.active:  # the spare has a rank now, and perhaps private ports
-                return socket.socket.bind(sock, address)
-        return original(sock, address)
+                socket.socket.bind(sock, address)
+                return
+        original(sock, address)
+        self.owner.listeners.note_bound(sock)
 
     def _connect(self, original: Any, sock: socket.socket, address: Any) -> Any:
         peer = SocketAddress.from_argument(sock, address)
         roles = downloads.caller_roles()
         if peer is None or CallerRole.KEEPSTEP in roles:
-            return original(sock, address)
-        if CallerRole.MULTIPROCESSING in roles and "/pymp-" in peer.host:  # once for each tensor of a batch
             return original(sock, address)
         if sock.type == socket.SOCK_DGRAM or self._may_connect(roles):
             self._connections[sock.fileno()] = _Connection(socket_inode(sock.fileno()), peer)
@@ -170,7 +170,7 @@ class _Guard:
     def _check(
         self, peer: SocketAddress, roles: set[CallerRole], *, is_connected: bool, name: str | None = None
     ) -> None:
-        if roles & _UNCHECKED or not peer.is_service(self.owner.pid):
+        if roles & _UNCHECKED or not self.owner.listeners.is_service(peer):
             return
         _fail_if_optional(roles)
         text = str(peer) if name in (None, peer.host) else f"{name} ({peer})"
@@ -184,9 +184,7 @@ class _Guard:
             self._on_contact(ServiceContact(peer, can_wait))
             return
         with contextlib.suppress(OSError):  # the owner has exited, or has lifted the guard
-            pipe = posix.open(
-                f"/proc/{self.owner.pid}/fd/{self.owner.descriptor}", os.O_WRONLY | os.O_NONBLOCK
-            )
+            pipe = posix.open(self.owner.pipe_path, os.O_WRONLY | os.O_NONBLOCK)
             os.write(pipe, os.fsencode(peer)[: _MAX_PEER_BYTES - 1] + b"\n")
             os.close(pipe)
         # The owner ends its children with itself. Until then, the script must not see this one fail.
@@ -227,17 +225,28 @@ def _guard_spawned_process(owner: _GuardOwner, roles: dict[str, CallerRole]) -> 
     _guard = _Guard(owner, None, is_drill=True)
 
 
-def install(on_contact: Callable[[ServiceContact], None], *, is_drill: bool) -> None:
+def install(on_contact: Callable[[ServiceContact], None], scratch: str, *, is_drill: bool) -> None:
     """Guard this process and its children. Call it after entering the sandbox, and before the script starts.
 
     Args:
         on_contact: Called in this process, on any thread. It ends the process, or returns after `lift`.
+        scratch: The sandbox's scratch directory.
         is_drill: Whether the guard is never lifted. Otherwise, binding a fixed port counts as a contact too.
     """
     global _guard
-    # The pipe is never closed, because a child may be about to open it by its number.
-    reader, writer = os.pipe()
-    _guard = _Guard(_GuardOwner(os.getpid(), writer), on_contact, is_drill=is_drill)
+    folder = f"{scratch}/network"
+    # The pipe is never closed, because a child may be about to write to it.
+    pipe_path = f"{folder}/contacts"
+    try:
+        # In a user namespace, children may not open this process's descriptors through /proc.
+        posix.mkdir(folder)
+        posix.mkfifo(pipe_path, 0o600)
+        reader = writer = posix.open(pipe_path, os.O_RDWR)
+    except OSError:  # the file system is full, or has no named pipes
+        reader, writer = os.pipe()
+        pipe_path = f"/proc/{os.getpid()}/fd/{writer}"
+    owner = _GuardOwner(os.getpid(), pipe_path, ScriptListeners(os.getpid(), folder))
+    _guard = _Guard(owner, on_contact, is_drill=is_drill)
     _guard.patches.on_remove(functools.partial(os.write, writer, b"\n"))
     _thread.start_new_thread(_guard.await_child_report, (reader,))
 
@@ -269,5 +278,5 @@ def watches_program(words: Sequence[str]) -> bool:
 
 def before_program_contact(peer: SocketAddress) -> None:
     """Call while a child program is blocked in a system call that would reach `peer`. Returns when it may."""
-    if _guard is not None and peer.is_service(_guard.owner.pid):
+    if _guard is not None and _guard.owner.listeners.is_service(peer):
         _guard.report(str(peer), can_wait=False)

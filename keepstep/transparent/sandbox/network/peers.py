@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import _socket
 import contextlib
+import hashlib
 import os
 import socket
 import struct
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.originals import files, posix
 
 INTERNET_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _DNS_PORT = 53
+# The columns "Flags" and "Type" of /proc/net/unix.
+_UNIX_LISTENING = "00010000"
+_UNIX_DATAGRAM = "0002"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,24 +64,66 @@ class SocketAddress:
             return False
         return True
 
-    def is_service(self, script_pid: int) -> bool:
-        """Return whether this is neither a name server, nor a listener of that process or of its descendants."""
-        if self.port in (0, _DNS_PORT):  # getaddrinfo connects to port 0 to sort its results
-            return False
-        listeners = {f"socket:[{inode}]" for inode in self._listener_inodes()}
-        return not listeners or not listeners <= _open_files(script_pid)
 
-    def _listener_inodes(self) -> list[str]:
-        if self.port is None:  # a connection that is yet to be accepted has the path too, but no inode
-            return [row[6] for row in _table("unix") if " ".join(row[7:]) == self.host and row[6] != "0"]
-        if not self.is_on_this_host():
-            return []
+@dataclass(frozen=True, slots=True)
+class ScriptListeners:
+    """The addresses on which the script's process or its descendants listen.
+
+    /proc alone does not tell. A listener may have exited, and in a user namespace a spawned process may not read its
+    parent's descriptors. So these processes also record their sockets in `folder`, in one file for each address.
+    """
+
+    script_pid: int
+    folder: str
+
+    def note_bound(self, sock: socket.socket) -> None:
+        """Record a socket that this process has just bound."""
+        if (address := SocketAddress.from_argument(sock, sock.getsockname())) is not None:
+            self._record(address, {f"socket:[{socket_inode(sock.fileno())}]"})
+
+    def is_service(self, peer: SocketAddress) -> bool:
+        """Return whether `peer` is neither a name server nor the script's own."""
+        if peer.port in (0, _DNS_PORT):  # getaddrinfo connects to port 0 to sort its results
+            return False
+        if peer.port is not None and not peer.is_on_this_host():
+            return True
+        listeners = {f"socket:[{inode}]" for inode in _listener_inodes(peer)}
+        recorded = set(_read(self._path(peer)).split())
+        if not listeners:
+            # A service may be down or in another network namespace. But the script may also connect to its own
+            # listener after that has exited: each fork reconnects the old proxies of a manager.
+            return not recorded
+        if unknown := listeners - recorded:  # native code and other programs record nothing
+            with kernel.privileged():  # to read the descriptors of a fork, which has the same capabilities
+                if not unknown <= _open_files(self.script_pid):
+                    return True
+            self._record(peer, unknown)
+        return False
+
+    def _path(self, address: SocketAddress) -> str:
+        name = address.host if address.port is None else f"{address.protocol} {address.port}"
+        return f"{self.folder}/{hashlib.sha256(os.fsencode(name)).hexdigest()}"
+
+    def _record(self, address: SocketAddress, sockets: set[str]) -> None:
+        # If the disk is full, /proc decides alone.
+        with contextlib.suppress(OSError), files.open(self._path(address), "ab") as file:
+            file.write("".join(f"{name}\n" for name in sockets).encode())
+
+
+def _listener_inodes(address: SocketAddress) -> list[str]:
+    if address.port is None:
+        # A listener's connections have its path too, and may be closed before their owner is found.
         return [
             inode
-            for table in (self.protocol, f"{self.protocol}6")
-            for _, local, remote, *_, inode in (row[:10] for row in _table(table))
-            if local.endswith(f":{self.port:04X}") and remote.endswith(":0000")
+            for _, _, _, flags, kind, _, inode, *path in (row for row in _table("unix") if len(row) > 7)
+            if " ".join(path) == address.host and (flags == _UNIX_LISTENING or kind == _UNIX_DATAGRAM)
         ]
+    return [
+        inode
+        for table in (address.protocol, f"{address.protocol}6")
+        for _, local, remote, *_, inode in (row[:10] for row in _table(table))
+        if local.endswith(f":{address.port:04X}") and remote.endswith(":0000")
+    ]
 
 
 def socket_inode(descriptor: int) -> int | None:
@@ -88,7 +135,7 @@ def socket_inode(descriptor: int) -> int | None:
 
 
 def _read(path: str) -> str:
-    """Return a file of /proc, which is empty if its process has exited or its protocol is disabled."""
+    """Return a file's text, which is empty if the file is missing, as for a process that has exited."""
     with contextlib.suppress(OSError), files.open(path, "rb") as file:
         return os.fsdecode(file.read())
     return ""

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import multiprocessing.connection
+import os
 import socket
+import subprocess
 import textwrap
 
 import pytest
 
 from keepstep.transparent.drill.outcome import of_error
 from keepstep.transparent.sandbox.network.downloads import is_download_command
+from keepstep.transparent.sandbox.network.peers import ScriptListeners, SocketAddress
 from tests.support.certificates import Authority
 from tests.support.mock_service import mock_service
 
@@ -29,7 +34,7 @@ if os.fork():  # like a drill, the guarded process is killed with its children
 os.setsid()
 catalog.declare()
 sandbox.enter()
-guard.install(stop, is_drill=os.environ["ROLE"] == "drill")
+guard.install(stop, sandbox.scratch_directory(), is_drill=os.environ["ROLE"] == "drill")
 catalog.watch()
 """
 IN_CHILD = """
@@ -72,6 +77,12 @@ def run_guarded(site, service, code, role="drill", **variables):
 def test_a_drill_stops_before_it_contacts_a_service(site, service, case):
     assert f"STOPPED {service.address}" in run_guarded(site, service, CONTACTS[case])
     assert not service.requests
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+def test_the_child_of_an_ordinary_users_drill_reports_its_contact(site, service):
+    assert f"STOPPED {service.address}" in run_guarded(site, service, CONTACTS["spawn"])
 
 
 @pytest.mark.slow
@@ -138,6 +149,64 @@ def test_a_unix_socket_is_guarded_until_the_warm_up(site, service):
     with socket.create_server(str(site.cwd / "service"), family=socket.AF_UNIX):
         assert "STOPPED service can_wait=True" in run_guarded(site, service, connect, "spare")
         assert "STOPPED" not in run_guarded(site, service, f"guard.lift(); {connect}; {restored}", "spare")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+@pytest.mark.parametrize("package", ["multiprocessing", "multiprocess"])
+def test_the_scripts_pools_are_no_services_even_after_their_manager_has_exited(site, service, package):
+    code = f"""
+        import {package} as processes
+        with processes.Manager() as manager, processes.get_context("forkserver").Pool(1) as pool:
+            rows = manager.list([1])
+            assert pool.apply(len, (rows,)) == 1
+        with processes.get_context("fork").Pool(1) as pool:  # a fork reconnects all proxies
+            assert pool.apply(abs, (-1,)) == 1
+    """
+    assert "STOPPED" not in run_guarded(site, service, code)
+
+
+@pytest.mark.slow
+@one_mechanism
+def test_the_manager_of_another_program_is_a_service(site, service):
+    with multiprocessing.connection.Listener() as listener:
+        code = f"from multiprocessing.connection import Client; Client({listener.address!r})"
+        assert f"STOPPED {listener.address}" in run_guarded(site, service, code)
+
+
+@contextlib.contextmanager
+def script_that_holds(listener, folder):
+    """Yield the listeners of a process that has `listener`, but no other socket of the test."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[listener.fileno()]) as script:
+        yield ScriptListeners(script.pid, str(folder))
+
+
+def test_only_the_listener_of_a_path_decides_who_owns_it(tmp_path):
+    peer = SocketAddress(str(tmp_path / "s"))
+    with (
+        socket.create_server(peer.host, family=socket.AF_UNIX) as listener,
+        script_that_holds(listener, tmp_path) as listeners,
+        socket.socket(socket.AF_UNIX) as client,
+    ):
+        client.connect(peer.host)
+        with listener.accept()[0]:
+            assert not listeners.is_service(peer)
+
+
+def test_an_address_is_the_scripts_until_another_process_listens_there(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        script_that_holds(listener, tmp_path) as listeners,
+    ):
+        peer = SocketAddress(*listener.getsockname())
+        assert not listeners.is_service(peer)
+    assert not listeners.is_service(peer)
+    with socket.create_server((peer.host, peer.port)):
+        assert listeners.is_service(peer)
+
+
+def test_a_service_that_is_down_still_counts(tmp_path):
+    assert ScriptListeners(os.getpid(), str(tmp_path)).is_service(SocketAddress(str(tmp_path / "absent")))
 
 
 @one_mechanism
