@@ -49,6 +49,7 @@ from keepstep.transparent.changes.versions import (
 )
 from keepstep.transparent.external import placeholders
 from keepstep.transparent.snapshot.images.image import Image, without_roots
+from keepstep.transparent.snapshot.images.memory_map import MemoryMap
 from keepstep.transparent.snapshot.images.nodes import (
     MAPPINGS,
     SCOPES,
@@ -152,7 +153,22 @@ class HeapMerge:
             *((keys.get(a, 0), keys.get(b, 0), i) for a, b, i in new.header.aliases),
         ]
         valid = tuple(alias for alias in aliases if alias[0] in image.table and alias[1] in image.table)
-        return dataclasses.replace(image, header=saved.header._replace(aliases=valid))
+        header = saved.header._replace(aliases=valid, memory_maps=self._memory_maps())
+        return dataclasses.replace(image, header=header)
+
+    def _memory_maps(self) -> tuple[Any, ...] | None:
+        """Have each view placed as in the run that its node comes from."""
+        saved = self._saved
+        if saved.header.memory_maps is None:
+            return None
+        same = {key: key for key in saved.table}
+        kept = {key: key for key, node in saved.table.items() if self._table[key] is node}
+        taken = {own: key for own, key in self._keys.items() if key not in kept}
+        return tuple(
+            MemoryMap.from_stored(stored).translated(owners, viewers).stored()
+            for image, owners, viewers in ((saved, same, kept), (self._new, self._keys, taken))
+            for stored in image.header.memory_maps or ()
+        )
 
     # ---- objects --------------------------------------------------------------------------------
 

@@ -198,6 +198,6 @@ class InlineStorages:
         if isinstance(description, str):
             storage: torch.UntypedStorage = self._objects[description].untyped_storage()
             return storage
-        storage = torch.UntypedStorage(len(description))
+        storage = torch.UntypedStorage(len(description)) if existing is None else existing
         ctypes.memmove(storage.data_ptr(), description, len(description))
         return storage

@@ -22,6 +22,7 @@ from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
 from keepstep.transparent.snapshot.sharing import share_values
+from keepstep.transparent.snapshot.views.placement import ViewPlacement
 
 _SHARED = ("local", "class", "code")  # one of this process's objects may stand for several of these
 
@@ -156,6 +157,8 @@ class Builder:
         self._existing = {key: self._own[own_key] for key, own_key in matching.partners.items()}
         self._aliases = {key: (pool, index) for key, pool, index in self.image.header.aliases}
         self._creating: set[int] = set()
+        self._memory = capture.memory
+        self._views = ViewPlacement(self.image, matching.own, self._existing)
         share_values(self._table, self._existing, self._own.values())
 
     def build(self) -> Any:
@@ -178,6 +181,8 @@ class Builder:
             order, lambda key, node: last.update({key: KINDS[node.kind].finish(self.built[key], node, self)})
         )
         self._for_each([key for key in order if last[key] is not None], lambda key, _: last[key]())
+        for pool in self._views.move_pooled_views(self.value):
+            self._memory.forget_pool(pool)
         return self.built[self.image.header.root]
 
     def retire_unused(self) -> None:
@@ -233,11 +238,21 @@ class Builder:
                 continue
             if key not in self.built:
                 try:
-                    self.built[key] = KINDS[node.kind].create(node, self._existing_for(key, node), self)
+                    self.built[key] = self._create(key, node)
                 except Exception:
                     self._fail(key)
             self._creating.discard(stack.pop())
         return self.built[wanted]
+
+    def _create(self, key: int, node: HeapNode) -> Any:
+        existing = self._existing_for(key, node)
+        view = self._views.view_for(key, existing, self.value)
+        if view is None:
+            return KINDS[node.kind].create(
+                node, existing if self._views.is_reusable(existing) else None, self
+            )
+        # The kind for arrays only reuses one that owns its memory.
+        return view if node.kind == "array" else KINDS[node.kind].create(node, view, self)
 
     def _existing_for(self, key: int, node: HeapNode) -> Any:
         if node.owning_global is not None:

@@ -45,6 +45,7 @@ from keepstep.transparent.snapshot.modules import UserModules, find, is_user_mod
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.type_rules import standard_rules
+from keepstep.transparent.snapshot.views.survey import WalkedHeap
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 standard_rules.register()
@@ -295,7 +296,10 @@ class Heap:
                 has_released = capture.bulk.release_shared(walker.keys(), walker.added)
                 if not (has_released or (walker.problems and self._work_around_problems())):
                     break
+            memory_map = capture.memory.finish(WalkedHeap(walker.keys(), walker.node, self._stack.left_out))
         finally:
+            capture.memory.clear()
+            self._stack.left_out.clear()
             capture.unread, capture.bulk.in_setup = dict, False
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys(), walker.added)
@@ -314,8 +318,9 @@ class Heap:
             self._unchecked_containers,
             VERSION,
             self._omissions,
+            (memory_map.stored(),),
         )
-        data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
+        data = {id(page): page for page in chain(capture.memory.pages, *walker.data_pages.values())}
         self._pages, self._image = (
             (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values(), self._origins),
             None,
@@ -324,7 +329,8 @@ class Heap:
 
     def _update_omissions(self, attribution: Attribution) -> None:
         """Name one object for each reason. Finding a path takes long, so only when the reasons have changed."""
-        keys = {reason: key for key, reason in self._walker.omissions.items()}
+        omissions = self._walker.omissions | self._walker.capture.memory.omissions
+        keys = {reason: key for key, reason in omissions.items()}
         if keys.keys() != self._omission_reasons:
             reasons = {key: reason for reason, key in keys.items()}
             self._object_omissions = tuple(sorted(attribution.omissions(reasons)))

@@ -33,6 +33,8 @@ class SnapshotRule:
     needs_existing = False
     #: Whether `restore` runs after that of the other rules, as it does for random number generators.
     restores_last = False
+    #: Whether the rule restores memory that arrays or tensors may view. See `memory_blocks`.
+    has_memory = False
     #: Why the attributes that `capture` leaves out do not matter. Without a reason, they count as an omission.
     why_rest_is_left_out: str | None = None
 
@@ -67,6 +69,10 @@ class SnapshotRule:
     def omission_reason(self, obj: Any) -> str | None:
         """After `capture`, return why a restore of `obj` is already known not to be exact, or None."""
         return None
+
+    def memory_blocks(self, obj: Any) -> list[range]:
+        """Return the addresses of the memory of an object that is no buffer itself. `restore` must not move it."""
+        return []
 
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
         """Return the object that will take on `state`. Mutable objects in `state` may still be empty.

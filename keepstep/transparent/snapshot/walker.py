@@ -167,6 +167,7 @@ class HeapWalker:
         self.capture.held = alive = [root]
         self._is_early = True
         self._postponed = []
+        self.capture.memory.clear()
         try:
             self._rename(dict(self.capture.storages.named()))
             visit = functools.partial(self._visit, births or {})

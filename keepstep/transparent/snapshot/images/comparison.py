@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from keepstep.transparent.snapshot.images.image import Image
+from keepstep.transparent.snapshot.images.image import ONCE_LOCAL, Image
 from keepstep.transparent.snapshot.images.nodes import (
     BOXES,
     SCOPES,
@@ -237,7 +237,7 @@ def _is_opaque(node: HeapNode) -> bool:
 
 def essence_of(node: HeapNode) -> object:
     """Return the part of `meta` that is equal for equal objects."""
-    if node.kind in SCOPES or node.kind in ("code", "single"):
+    if node.kind in SCOPES or node.kind in ("code", "single") or node.meta == ONCE_LOCAL:
         return None
     if node.kind in BOXES and node.meta[0] in ("set", "frozenset"):
         return node.meta[:2]  # the hashes of objects differ between processes

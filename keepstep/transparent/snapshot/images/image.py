@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
@@ -16,6 +16,8 @@ DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
 #: Version 2, of release 0.3.0, lacks some fields of process-local objects.
 VERSION = 3
+#: The `meta` of a memoryview that is process-local in snapshots without memory maps.
+ONCE_LOCAL = "once local"
 _HELD_SINCE_VERSION_3 = frozenset({"<collectives>", "<position>", "<schedule>", "<trace handler>"})
 
 
@@ -49,6 +51,7 @@ class SnapshotHeader(NamedTuple):
         aliases: (key, pool's key, index) for each node that is also an item of a pool.
         unchecked: The keys of the containers whose pools this capture has not checked whole.
         omissions: `Snapshot.omissions`.
+        memory_maps: A stored `MemoryMap` for each process that the nodes come from. None up to release 0.4.0.
     """
 
     root: int
@@ -60,6 +63,7 @@ class SnapshotHeader(NamedTuple):
     unchecked: tuple[int, ...] = ()
     version: int = 1
     omissions: tuple[str, ...] = ()
+    memory_maps: tuple[Any, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -146,6 +150,13 @@ def without_roots(image: Image, labels: Collection[str]) -> Image:
 
 def in_version_of(own: Image, image: Image) -> Image:
     """Return `own` as the release that wrote `image` would have captured it, so that the two can be matched."""
+    if image.header.memory_maps is None:
+        views = {
+            key: HeapNode("local", node.name, None, [], node.born, None)
+            for key, node in own.table.items()
+            if node.meta == ONCE_LOCAL
+        }
+        own = without_roots(replace(own, table=own.table | views), ()) if views else own
     if image.header.version == VERSION:
         return own
     if image.header.version == 2:

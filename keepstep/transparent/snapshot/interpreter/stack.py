@@ -103,11 +103,13 @@ class Stack:
     Attributes:
         unread: The addresses of the values that the last capture has kept although their variables are dead.
         disposable: Addresses of such values that are to be left out from now on.
+        left_out: The value of each dead variable that the walk in progress has left out.
     """
 
     def __init__(self) -> None:
         self.unread: set[int] = set()
         self.disposable: set[int] = set()
+        self.left_out: list[object] = []
         self._calls: dict[tuple[int, int], _Call] = {}
 
     @staticmethod
@@ -137,6 +139,7 @@ class Stack:
         """
         if blocked is None:
             self.unread = set()
+            self.left_out = []
         scopes = {}
         for label, frame in _labelled(frames):
             call = self._call(frame)
@@ -241,6 +244,7 @@ class Stack:
             or (layout.length(value) >= LARGE and not _holds_autograd_nodes(value, layout))
             or _is_output(value)
         ):
+            self.left_out.append(value)
             return UNREAD
         self.unread.add(id(value))
         return value

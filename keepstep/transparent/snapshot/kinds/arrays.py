@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import mmap
+import operator
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -19,16 +19,17 @@ from keepstep.transparent.snapshot.kinds.base import (
     RestoreContext,
     by_name,
     process_local,
+    reduced,
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_columns, restore_columns
-from keepstep.transparent.snapshot.kinds.mappings import is_from_setup
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.large_data.bulk import LARGE, Tracked
+from keepstep.transparent.snapshot.large_data.pools import dumps
 from keepstep.transparent.snapshot.modules import load, type_name
+from keepstep.transparent.snapshot.views.buffers import window
 
 _MAX_INLINE_BYTES = 4 << 10
 _MAX_COPIED_FOREIGN_BYTES = 16 << 20
-_BYTES = ctypes.c_char * (1 << 46)  # an array type for each length would be cyclic garbage
 _HEAD = 3  # an array's first children: its class, its dtype and its attributes
 
 
@@ -43,10 +44,10 @@ def _is_dense(array: Any) -> bool:
 
 
 def _base(array: Any) -> Any:
-    """Return the object whose memory `array` views. `as_strided` puts an object of its own in between."""
+    """Return the object whose memory `array` views. A structured scalar or a helper of `as_strided` may be in between."""
     ndarray = _numpy().ndarray
     chain = [ndarray.base.__get__(array)]
-    while type(chain[-1]) is ndarray or type(chain[-1]).__name__ == "DummyArray":
+    while type(chain[-1]) is ndarray or type(chain[-1]).__name__ in ("DummyArray", "void", "record"):
         chain.append(chain[-1].base)
     arrays = [part for part in chain if issubclass(type(part), ndarray)]
     is_direct = all(type(part) is ndarray for part in chain[:-1]) and (not arrays or _is_dense(arrays[0]))
@@ -57,8 +58,7 @@ def _byte_tensor(array: Any, known: dict[int, Any]) -> Any:
     """Return the one tensor over an array's memory. With another, its storage would count as new."""
     tensor = known.get(id(array))
     if tensor is None or (tensor.data_ptr(), tensor.nbytes) != (_address(array), array.nbytes):
-        memory: Any = _BYTES.from_address(_address(array))
-        memory.owner = array
+        memory = window(_address(array), array)
         torch = sys.modules["torch"]
         tensor = known[id(array)] = torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
     return tensor
@@ -112,7 +112,8 @@ class Arrays(ObjectKind):
             process_inputs().note_held(base, str(obj.filename), str(obj.filename))
         elif array.dtype.hasobject:
             form, details, parts, pages = self._objects(id(obj), array, capture)
-        elif is_foreign and is_from_setup(obj, capture):
+        elif is_foreign and capture.memory.is_from_setup(obj):
+            capture.memory.kept[id(obj)] = obj
             return process_local(obj, f"{array.shape}")  # usually a file that was mapped by other means
         elif is_foreign and (owner := _mapped_owner(base)) is not None:
             form = "buffer" if type(owner) is mmap.mmap else "view"
@@ -129,6 +130,8 @@ class Arrays(ObjectKind):
                 details = capture.storages.describe(tensor.untyped_storage(), tensor)
         else:
             form, parts = "bytes", [array.tobytes()]
+        if form in ("bytes", "stored", "file") and array.nbytes:
+            (capture.memory.files if form == "file" else capture.memory.arrays).append(obj)
         if form in ("objects", "pooled", "bytes") and not _is_dense(array):
             strides = numpy.empty(array.shape, array.dtype).strides  # those of its copy
         attributes = cpython.instance_dict(obj) if cls.__dictoffset__ and cls is not numpy.memmap else None
@@ -194,7 +197,8 @@ class Arrays(ObjectKind):
         if (attributes := restore.value(node.children[2])) is not None:
             cpython.set_instance_dict(obj, attributes)
         if form in ("objects", "pooled", "bytes"):
-            obj.flags.writeable = True
+            if not obj.flags.writeable:  # NumPy refuses the assignment for any view of a capsule
+                obj.flags.writeable = True
             array = numpy.ndarray.view(obj, numpy.ndarray)
             if form == "bytes":
                 data = restore.value(node.children[_HEAD])
@@ -218,6 +222,16 @@ class Arrays(ObjectKind):
         columns = restore_columns(node.meta[4], node.children[_HEAD:], restore)
         restore.bulk.tracked[key] = Tracked(columns)
         return columns[0].items
+
+
+class StructuredScalars(ObjectKind):
+    """An item of a structured array. Unlike NumPy's other scalars it is mutable, and views its array."""
+
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
+        name = type_name(type(obj))
+        if obj.base is None:
+            return Description("value", name, dumps(obj))
+        return reduced(name, operator.getitem, _numpy().asarray(obj), ())
 
 
 def _tensor_view(storage: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:

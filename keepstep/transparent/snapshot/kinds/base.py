@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Protocol
@@ -13,6 +12,7 @@ from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.large_data.bulk import Bulk
 from keepstep.transparent.snapshot.modules import is_user_namespace, type_name
 from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.snapshot.views.survey import MemorySurvey
 
 
 class Validity(enum.Enum):
@@ -104,7 +104,7 @@ class CaptureContext:
         held: Objects that must live until the walk ends.
         viewers: The tensors that view it, by the address of each storage.
         array_tensors: A tensor over its memory, by the address of each large array.
-        setup_mappings: The read-only maps, views and arrays that the first capture has seen, by address.
+        memory: Collects the objects that have memory.
     """
 
     storages: StorageStore
@@ -119,7 +119,10 @@ class CaptureContext:
     held: list[object] = field(default_factory=list)
     viewers: dict[int, list[Any]] = field(default_factory=dict)
     array_tensors: dict[int, Any] = field(default_factory=dict)
-    setup_mappings: weakref.WeakValueDictionary[int, Any] = field(default_factory=weakref.WeakValueDictionary)
+    memory: MemorySurvey = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.memory = MemorySurvey(self.bulk)
 
     def add_viewers(self, storages: Iterable[Any], tensors: Iterable[Any]) -> None:
         """Note that each tensor views the storage at its position."""

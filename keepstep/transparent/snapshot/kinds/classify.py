@@ -63,6 +63,7 @@ KINDS: dict[str, ObjectKind] = {
     "weak": native.WeakReferences(),
 }
 _MEMBERS = native.Members()
+_STRUCTURED_SCALARS = arrays.StructuredScalars()
 _MAPPINGS = mappings.Mappings()
 STAND_INS = namespaces.StandIns()
 _ELSEWHERE = native.Problems(
@@ -113,6 +114,7 @@ def kind_of(cls: Any) -> ObjectKind:
     for prefix, kind in (
         ("builtins.type.", "class"),
         ("builtins.module.", "named"),
+        ("builtins.StgDict.", "variables"),
         ("torch.Tensor.", "tensor"),
         ("torch.storage.UntypedStorage.", "storage"),
         ("numpy.ndarray.", "array"),
@@ -124,6 +126,8 @@ def kind_of(cls: Any) -> ObjectKind:
         return STAND_INS
     if derives_from("builtins.memoryview.", "mmap.mmap."):
         return _MAPPINGS
+    if derives_from("numpy.void."):
+        return _STRUCTURED_SCALARS
     if is_autograd_node(cls):
         return KINDS["accumulator"]
     if "ReduceOp" in names[0]:
@@ -177,7 +181,8 @@ def reduce_record(obj: Any) -> Any:
         if is_data and obj.nbytes <= _MAX_POOLED_TENSOR_BYTES:
             return tensors.from_bytes, (str(obj.dtype), tuple(obj.shape), tensors.to_bytes(obj))
     elif (
-        kind in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _MEMBERS)
+        kind
+        in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _STRUCTURED_SCALARS, _MEMBERS)
         or cls is types.BuiltinFunctionType
         or treatment_of(cls) is Treatment.PICKLED_DATA
         or type_name(cls).startswith("array.")

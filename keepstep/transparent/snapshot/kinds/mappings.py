@@ -1,7 +1,7 @@
 """The kind for memory maps and memory views.
 
-A replacement keeps its own of those that the script's start-up has made. A later one may show another file than
-the replacement's at the same path, as when a script maps one shard after another, so it is made again.
+A replacement keeps its own of the constant ones that the script's start-up has made. A later one may show another file
+than the replacement's at the same path, as when a script maps one shard after another, so it is made again.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import mmap
 import os
 import weakref
-from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.snapshot.images.image import ONCE_LOCAL
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
     Description,
@@ -23,25 +23,15 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.rules import UncopyableError
+from keepstep.transparent.snapshot.views.buffers import MemorySource, mapping_at, source_of, with_bases
 
 _FIX = "Use a NumPy array or numpy.memmap instead."
 
 
-def is_from_setup(obj: object, capture: CaptureContext) -> bool:
-    """Return whether the first capture has seen `obj`, which must be weakly referenceable."""
-    if capture.bulk.in_setup:
-        capture.setup_mappings[id(obj)] = obj
-    return capture.setup_mappings.get(id(obj)) is obj
-
-
 def _mapped_file(address: int) -> tuple[str, int] | None:
     """Return the path and the offset of the file that is mapped at `address`, if it still has a name."""
-    for line in Path("/proc/self/maps").read_bytes().splitlines():
-        span, _, offset, _, _, *path = line.split(maxsplit=5)
-        start, end = (int(part, 16) for part in span.split(b"-"))
-        if start <= address < end and path and os.path.isfile(path[0]):
-            return os.fsdecode(path[0]), int(offset, 16) + address - start
-    return None
+    mapping = mapping_at(address)
+    return (mapping.path, mapping.offset) if mapping is not None and os.path.isfile(mapping.path) else None
 
 
 def _map_file(cls: Any, path: str, offset: int, length: int) -> Any:
@@ -79,8 +69,10 @@ class Mappings(ObjectKind):
         except ValueError:
             return reduced(type_name(cls), _closed, cls)
         with view:
-            if view.readonly and type(view.obj) is not bytes and is_from_setup(obj, capture):
-                return process_local(obj)
+            if view.readonly and type(view.obj) is not bytes and capture.memory.is_from_setup(obj):
+                if source_of(with_bases(obj)) is MemorySource.CONSTANT:
+                    return process_local(obj)
+                return self._describe_view(view)._replace(meta=ONCE_LOCAL)
             return self._describe_view(view) if cls is memoryview else self._describe_map(obj, view)
 
     def _describe_map(self, obj: Any, view: memoryview) -> Description:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import enum
 import gc
 import re
@@ -38,12 +39,14 @@ _CLASS = "class "
 _FOREIGN_NAME = re.compile(
     r"__\w+__$|_abc_impl$|__(compiled_fn|resume_at|import_|builtins_dict|gen_rand|_)|.*_\d{9,}_c\d+"
 )
+_CTYPES_FIELD = type(vars(type("_Sample", (ctypes.Structure,), {"_fields_": [("x", ctypes.c_int)]}))["x"])
 _DESCRIPTORS = (
     staticmethod,
     classmethod,
     property,
     GetSetDescriptorType,
     MemberDescriptorType,
+    _CTYPES_FIELD,
     type(namedtuple("_Sample", "field").field),  # type: ignore[attr-defined]
 )
 
@@ -66,6 +69,7 @@ def _class_variables(namespace: Any) -> dict[str, Any]:
         for name, value in list(namespace.items())
         if type(value) not in _DESCRIPTORS
         and name != "__annotate_func__"  # its closure must keep the real dict of the class
+        and not (name == "_fields_" and _CTYPES_FIELD in map(type, namespace.values()))  # it cannot change
         and (not _FOREIGN_NAME.match(name) or (type(value) is FunctionType and module_of(value.__globals__)))
     }
 
@@ -98,6 +102,10 @@ def describe_namespace(namespace: dict[Any, Any], capture: CaptureContext) -> De
 
 class Variables(ObjectKind):
     """The variables of a module, which are restored in place, or of a class, which `Classes` takes from a dict."""
+
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
+        """Describe the dict of a ctypes class, which has a type of its own before Python 3.13."""
+        return describe_namespace(obj, capture) or process_local(obj)
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
@@ -192,8 +200,10 @@ class Classes(ObjectKind):
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         for variables in restore.values(node.children):
             own = namespace_of(obj)
+            # The metaclasses of ctypes reject the methods of `type`.
+            metaclass: Any = type(obj) if issubclass(obj, ctypes.Structure | ctypes.Union) else type
             for name in _class_variables(own).keys() - variables.keys():
-                type.__delattr__(obj, name)
+                metaclass.__delattr__(obj, name)
             for name, value in variables.items():
                 if own.get(name, EMPTY) is not value:
-                    type.__setattr__(obj, name, value)
+                    metaclass.__setattr__(obj, name, value)

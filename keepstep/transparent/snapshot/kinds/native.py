@@ -459,6 +459,8 @@ class Ruled(ObjectKind):
         cls = rule.recorded_type(obj)
         validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
         state = rule.capture(obj)
+        if rule.has_memory:
+            capture.memory.ruled.append(obj)
         native = rule.needs_existing
         omission = rule.omission_reason(obj)
         return Description(

@@ -85,8 +85,8 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         for module in ("_compression", "compression._common._streams")
     },
     "_ctypes._CData": dict.fromkeys(
-        ("_wrapper", "builtins.memoryview", "builtins.dict"),
-        "the description has the bytes, and a replacement has memory of its own",
+        ("_wrapper", "builtins.memoryview", "builtins.dict", "_ctypes._CData"),
+        "the description has the bytes, and the memory map has their owner",
     ),
     "concurrent.futures._base.Future": {"_done_callbacks": "a finished future has called them"},
     "keepstep.transparent.collectives.async_saves.save_queue.SaveFuture": dict.fromkeys(

@@ -337,6 +337,7 @@ class Storages(ObjectKind):
     """An untyped storage."""
 
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        capture.memory.storages += objects
         if not capture.with_storages:
             return None
         describe = capture.storages.describe

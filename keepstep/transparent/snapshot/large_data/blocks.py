@@ -31,6 +31,7 @@ from keepstep.transparent.snapshot.large_data.pools import (
 )
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard
 from keepstep.transparent.snapshot.layout import BASES, layout_of, rebuild
+from keepstep.transparent.snapshot.modules import type_name
 
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _SIMPLE_KEYS = frozenset({str, int})
@@ -173,7 +174,8 @@ class _Encoder:
         elif cls is list or cls is tuple:
             items = list(obj)
         elif treatment_of(cls) is Treatment.VALUE:
-            return None, dumps(obj)
+            is_mutable = type_name(cls) in ("numpy.void", "numpy.record")
+            return None if is_mutable else (None, dumps(obj))
         elif (layout := layout_of(cls)) is not None and self._is_record(obj, layout.base):
             base = layout.base
             form = (layout.name, base.__name__, layout.slot_names)

@@ -9,7 +9,8 @@ import hashlib
 import io
 import pickle
 import time
-from collections.abc import Callable, Iterable
+import weakref
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -19,6 +20,7 @@ from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.pages import DATA
 from keepstep.transparent.snapshot.large_data.array_guards import MIN_GUARDED_BYTES, ArrayGuard
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard, UnguardableError
+from keepstep.transparent.snapshot.modules import per_class, type_name
 
 #: Returns what `reducer_override` would, or raises UnpoolableError.
 Reducer = Callable[[Any], Any]
@@ -113,6 +115,11 @@ def loads(data: bytes | memoryview) -> Any:
     return pickle.loads(data)  # noqa: S301  (snapshots are authenticated before they are decoded)
 
 
+@per_class
+def _is_buffer(cls: type) -> bool:
+    return any(type_name(base) in ("numpy.ndarray", "numpy.void", "torch.Tensor") for base in cls.__mro__)
+
+
 class ItemPool:
     """Items and their serialized form.
 
@@ -134,6 +141,9 @@ class ItemPool:
         self._guard: RecordGuard | ArrayGuard | None = None
         self._guards_left = _MAX_GUARDS if content in (Content.RECORDS, Content.SEALED) else 0
         self._reducer = reducer
+        self._buffers: dict[
+            int, list[Any]
+        ] = {}  # the arrays and tensors in each chunk, in the pickle's order
         self._baseline: list[PickledChunk] = []
         self._index: dict[int, int] | None = None
 
@@ -180,7 +190,7 @@ class ItemPool:
                 same = cpython.same_items(previous.items[start:end], self.items[start:end])
             else:
                 same = False
-            self.chunks.append(reusable[number] if same else self._encode_chunk(number, keep_bytes))
+            self.chunks.append(reusable[number] if same else self._encode_first(number, keep_bytes))
             keep_bytes -= self.chunks[-1].size
         if keep_bytes < 0:
             self.chunks = [PickledChunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
@@ -190,7 +200,7 @@ class ItemPool:
     def rebase(self) -> None:
         """Take the items as unchanged. Those of a decoded pool may not give the very bytes that they came from."""
         if self.content in (Content.RECORDS, Content.SEALED):
-            self._baseline = [self._encode_chunk(number, 0) for number in range(len(self.chunks))]
+            self._baseline = [self._encode_first(number, 0) for number in range(len(self.chunks))]
             self._renew_guard()
 
     def _renew_guard(self) -> None:
@@ -261,14 +271,41 @@ class ItemPool:
         if number in self.detached:
             return False
         try:
-            return self._encode_chunk(number, 0).digest != (self._baseline or self.chunks)[number].digest
+            digest = self._encode_chunk(number, 0, self._reducer).digest
+            return digest not in (self.chunks[number].digest, (self._baseline or self.chunks)[number].digest)
         except Exception:  # it now holds something that cannot be pooled
             return True
 
-    def _encode_chunk(self, number: int, keep_bytes: int) -> PickledChunk:
+    def attached_buffers(self) -> Iterator[tuple[int, Any]]:
+        """Yield the arrays and tensors outside the detached chunks, with positions that a decoded pool has too."""
+        first = 0
+        for number, buffers in self._buffers.items():
+            if number not in self.detached:
+                yield from ((position, obj) for position, obj in enumerate(buffers, first) if obj is not None)
+            first += len(buffers)
+
+    def _encode_first(self, number: int, keep_bytes: int) -> PickledChunk:
+        """Encode a chunk, and note its arrays and tensors."""
+        if self.content in (Content.FLAT, Content.FROZEN):
+            return self._encode_chunk(number, keep_bytes, self._reducer)
+        found: list[Any] = []
+        is_sealed = self.content is Content.SEALED
+
+        def note(obj: Any) -> Any:
+            if _is_buffer(type(obj)) and (type(obj).__weakrefoffset__ or not is_sealed):
+                # The pickling of a sealed object may make copies, which must not stay alive.
+                found.append(weakref.ref(obj) if is_sealed else obj)
+            return NotImplemented if self._reducer is None else self._reducer(obj)
+
+        chunk = self._encode_chunk(number, keep_bytes, note)
+        if found:
+            self._buffers[number] = [reference() for reference in found] if is_sealed else found
+        return chunk
+
+    def _encode_chunk(self, number: int, keep_bytes: int, reducer: Reducer | None) -> PickledChunk:
         frozen = self.content is Content.FROZEN
         sink = _Sink(keep_bytes, _MAX_FROZEN_BYTES if frozen else float("inf"))
-        pickler = _Pickler(sink, self._reducer, shared=frozen or self.content is Content.SEALED)
+        pickler = _Pickler(sink, reducer, shared=frozen or self.content is Content.SEALED)
         try:
             pickler.dump(self.items[number * self.step : (number + 1) * self.step])
         except _TooLargeError:

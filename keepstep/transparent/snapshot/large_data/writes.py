@@ -21,7 +21,7 @@ from keepstep.transparent.snapshot.modules import type_name
 
 _WORD = 8
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
-_OPAQUE = ("array.", "builtins.bytearray", "collections.deque")
+_OPAQUE = ("array.", "builtins.bytearray", "collections.deque", "numpy.void")
 _ARRAY_SHAPE = 32  # in PyArrayObject, whose layout is part of NumPy's ABI
 _ARRAY_FIELDS = (16, _ARRAY_SHAPE, 56)  # the addresses of its data, shape and dtype
 _BLOCK_ITEMS = 1024

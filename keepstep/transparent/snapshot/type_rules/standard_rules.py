@@ -247,6 +247,8 @@ class _Batched(SnapshotRule):
 class _SharedValues(SnapshotRule):
     """A ctypes value, such as an epoch number that a script shares with its loader's workers."""
 
+    has_memory = True
+
     def capture(self, obj: Any) -> object:
         try:
             obj.__reduce__()
@@ -366,7 +368,7 @@ def register() -> None:
         logging.Logger: _Loggers(),
         "_csv.writer": _CsvWriters(),
         "_csv.reader": _CsvReaders(),
-        **dict.fromkeys((ctypes._SimpleCData, ctypes.Array, ctypes.Structure), _SharedValues()),
+        **dict.fromkeys((ctypes._SimpleCData, ctypes.Array, ctypes.Structure, ctypes.Union), _SharedValues()),
         **dict.fromkeys((*_ITERATORS, _ORDERED_ITERATOR), _ContainerIterators()),
         "concurrent.futures._base.Future": _Futures(
             lambda future: future["_state"] not in ("PENDING", "RUNNING")
