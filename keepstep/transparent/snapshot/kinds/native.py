@@ -7,6 +7,7 @@ other is a problem: nothing tells whether its state matters.
 from __future__ import annotations
 
 import copyreg
+import ctypes
 import enum
 import functools
 import gc
@@ -29,6 +30,7 @@ from types import (
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -42,7 +44,14 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_single
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
-from keepstep.transparent.snapshot.kinds.referents import plain_fields
+from keepstep.transparent.snapshot.kinds.pickling_checks import (
+    describe_singleton,
+    is_borrowed,
+    is_pickled_from,
+    why_pickle_copies_parts,
+    why_pickle_is_partial,
+)
+from keepstep.transparent.snapshot.kinds.referents import plain_fields, script_parts
 from keepstep.transparent.snapshot.large_data.pools import Content, dumps, loads
 from keepstep.transparent.snapshot.modules import (
     class_location,
@@ -50,6 +59,7 @@ from keepstep.transparent.snapshot.modules import (
     is_user_class,
     load,
     namespace_of,
+    per_class,
     type_name,
 )
 from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, rule_for
@@ -66,6 +76,8 @@ _DESCRIPTORS = (property, staticmethod, classmethod)
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 # These have no state but their C fields and their children.
 _SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random.bit_generator.SeedSequence")
+# The `meta` of a node whose state comes with the function that sets it.
+_WITH_SETTER = "setter"
 _ANNOTATIONS = ("typing.", "types.", "annotationlib.")
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
 _REDUCER_FIX = "If it has methods that save and load its whole state, register them with copyreg.pickle()."
@@ -113,6 +125,11 @@ def _bind(owner: Any, name: str) -> Any:
     return getattr(owner, name)
 
 
+@per_class
+def _is_pybind_enum(cls: type) -> bool:
+    return type(cls).__name__ == "pybind11_type" and "__members__" in dir(cls)
+
+
 def _reduce(obj: Any) -> Any:
     """Return what `pickle` would build `obj` from. A few types that it rejects are no harder than others."""
     cls: Any = type(obj)
@@ -135,8 +152,8 @@ def _reduce(obj: Any) -> Any:
     if (name := type_name(cls)) in _BY_ATTRIBUTE:
         value = getattr(obj, _BY_ATTRIBUTE[name])
         return cls, (find("torch", value) if name.startswith("torch.") else value,)
-    if type(cls).__name__ == "pybind11_type" and "__members__" in dir(cls):
-        return getattr, (cls, obj.name)
+    if _is_pybind_enum(cls):  # native code returns copies of the members
+        return (getattr, (cls, obj.name)) if getattr(cls, obj.name, None) is obj else (cls, (int(obj),))
     if cls.__reduce__ is BaseException.__reduce__ and type(cls.__init__) is FunctionType:
         return _exception, (cls, *obj.args), namespace_of(obj) or None  # `args` need not fit its constructor
     if cls in copyreg.dispatch_table:
@@ -171,14 +188,14 @@ def _is_bulky(value: object, depth: int = 0) -> bool:
 
 
 def serializes_part(owner: Any, part: object) -> bool:
-    """Return whether `owner` is a library's thin wrapper around the native `part`, and pickles that as bytes.
-
-    Pickling alone proves nothing: a client drops its connection, and a simulator keeps only its constructor's arguments.
-    """
+    """Return whether `owner` is a library's thin wrapper around the native `part`, and pickles that as bytes."""
     attributes = list(namespace_of(owner).values())
     if is_user_class(type(owner)) or [id(value) for value in attributes if not is_inline(value)] != [
         id(part)
     ]:
+        return False
+    others = {name: value for name, value in namespace_of(owner).items() if value is not part}
+    if is_pickled_from(type(owner), others):
         return False
     try:
         _, arguments, state = (*_reduce(owner), None)[:3]
@@ -193,6 +210,11 @@ def _kept_unread(obj: object, error: Exception) -> Description:
     return process_local(obj)._replace(
         omission=f"this {type_name(type(obj))} cannot be read ({type(error).__name__})"
     )
+
+
+def _kept_callable(obj: object, detail: str = "") -> Description:
+    """Describe a native function that a replacement builds itself. The script's code in it is restored in place."""
+    return process_local(obj, detail)._replace(children=script_parts(gc.get_referents(obj), {id(obj)}))
 
 
 def _importable(obj: Any, name: str | None = None) -> Description | None:
@@ -237,10 +259,15 @@ class Reduced(ObjectKind):
         if type(obj) in _DESCRIPTORS:
             return reduced(name, type(obj), *_reduce(obj)[1])._replace(validity=Validity.REFERENTS)
         if capture.bulk.holds(obj) or id(obj) in capture.bulk.exact:
-            return describe_single(obj, Content.SEALED, capture)
+            return _sealed(obj, capture)
         owning_global = owning_global_of(obj)
         if owning_global is not None and not name.startswith(_SETTABLE):
-            return by_name(*owning_global)
+            is_watched = not capture.isolated and not _is_pybind_enum(type(obj))
+            return describe_singleton(obj, owning_global) if is_watched else by_name(*owning_global)
+        if _is_pybind_enum(type(obj)):
+            function, arguments = _reduce(obj)
+            validity = Validity.CAPTURE if is_borrowed(obj) else Validity.PINNED
+            return reduced(name, function, *arguments)._replace(validity=validity)
         if callable(obj) and (named := _importable(obj)) is not None and not name.startswith("functools."):
             return named
         try:
@@ -249,29 +276,46 @@ class Reduced(ObjectKind):
             if callable(obj) and name.startswith("builtins."):
                 # A function of an extension module has a name. Any other callable may have state.
                 return (
-                    process_local(obj, obj.__name__) if hasattr(obj, "__name__") else _kept_unread(obj, error)
+                    _kept_callable(obj, obj.__name__)
+                    if hasattr(obj, "__name__")
+                    else _kept_unread(obj, error)
                 )
             raise UncopyableError(
                 f"the state of this {name} cannot be read ({error})", f"{_UNREADABLE_FIX} {_REDUCER_FIX}"
             ) from None
         if type(parts) is str:
-            return _importable(obj, parts) or process_local(obj, parts)
-        function, arguments, state, items, pairs = (*parts, None, None, None)[:5]
+            return _importable(obj, parts) or _kept_callable(obj, parts)
+        return self._describe_parts(obj, parts, capture)._replace(owning_global=owning_global)
+
+    @staticmethod
+    def _describe_parts(obj: Any, parts: tuple[Any, ...], capture: CaptureContext) -> Description:
+        name = type_name(type(obj))
+        function, arguments, state, items, pairs, setter = (*parts, None, None, None, None)[:6]
         if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11_detail")):
-            return process_local(obj, arguments[1])
+            return process_local(obj, arguments[1])  # a function of a pybind11 module
         if function is getattr and name.startswith("builtins."):
             function = _bind
         if type(function) is functools.partial:  # it would still be empty when it is called
             arguments = (function.func, tuple(function.keywords.items()), *function.args, *arguments)
             function = _call
-        if (_is_bulky(arguments) or _is_bulky(state)) and not hasattr(type(obj), "__next__"):
-            return describe_single(obj, Content.SEALED, capture)
+        # The parts of these are the script's own objects, and not made for the pickle.
+        is_holder = hasattr(type(obj), "__next__") or issubclass(
+            type(obj), (functools.partial, BaseException)
+        )
+        if (_is_bulky(arguments) or _is_bulky(state)) and not is_holder:
+            return _sealed(obj, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
             name, state = "iterator", state or None
         elif issubclass(type(obj), BaseException) and type(state) is dict:
             state = state or None  # an empty dict only exists once a capture has asked for it
+        meta = None
+        if setter is not None and state is not None:
+            meta = _WITH_SETTER
+            state = (setter, state)
         rest = [state, None if items is None else list(items), None if pairs is None else list(pairs)]
-        return Description("reduced", name, None, [*rest, function, *arguments], owning_global=owning_global)
+        return Description(
+            "reduced", name, meta, [*rest, function, *arguments], omission=why_pickle_is_partial(obj)
+        )
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[3:]
@@ -300,7 +344,10 @@ class Reduced(ObjectKind):
     @staticmethod
     def _set_state(obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         state, items, pairs = restore.values(node.children[:3])
-        if state is not None and hasattr(type(obj), "__setstate__"):
+        if node.meta == _WITH_SETTER:
+            setter, state = state
+            setter(obj, state)
+        elif state is not None and hasattr(type(obj), "__setstate__"):
             _quietly(obj.__setstate__, state)
         elif state is not None:
             attributes, slots = state if type(state) is tuple else (state, None)
@@ -311,6 +358,11 @@ class Reduced(ObjectKind):
             obj.append(item)
         for key, value in pairs or ():
             obj[key] = value
+
+
+def _sealed(obj: object, capture: CaptureContext) -> Description:
+    omission = why_pickle_is_partial(obj) or why_pickle_copies_parts(obj)
+    return describe_single(obj, Content.SEALED, capture)._replace(omission=omission)
 
 
 def _is_settable(node: HeapNode) -> bool:
@@ -353,6 +405,15 @@ class Pickled(ObjectKind):
         return describe_single(obj, self._content, capture)
 
 
+def _may_change(value: Any) -> bool:
+    cls: Any = type(value)
+    if issubclass(cls, tuple):
+        return any(map(_may_change, value))
+    if is_inline(value) or issubclass(cls, (type, enum.Enum)) or treatment_of(cls) is Treatment.VALUE:
+        return False
+    return cls.__hash__ is None or cls.__hash__ is object.__hash__ or bool(cls.__dictoffset__)
+
+
 class Members(ObjectKind):
     """A member of an enumeration."""
 
@@ -360,7 +421,7 @@ class Members(ObjectKind):
         cls, name = type(obj), namespace_of(obj).get("_name_")
         parts = [getattr, cls, name] if name in cls.__members__ else [cls, namespace_of(obj)["_value_"]]
         value = namespace_of(obj)["_value_"]
-        held = {"_value_": value} if type(value).__hash__ is None and is_user_class(cls) else None
+        held = {"_value_": value} if is_user_class(cls) and _may_change(value) else None
         validity = Validity.CAPTURE if held else Validity.PINNED
         return reduced(type_name(cls), *parts)._replace(validity=validity, held=held)
 
@@ -396,7 +457,10 @@ class Locals(ObjectKind):
             return reduced(type_name(type(obj)), pkgutil.resolve_name, path)._replace(
                 validity=Validity.PINNED
             )
-        return process_local(obj)
+        return _kept_callable(obj) if issubclass(type(obj), ctypes._CFuncPtr) else process_local(obj)  # type: ignore[attr-defined]
+
+    def needs(self, node: HeapNode) -> Sequence[Any]:
+        return ()
 
     def why_not_buildable(self, node: HeapNode) -> str | None:
         return f"this process has no {node.name} here, and cannot build one"

@@ -380,7 +380,8 @@ def write_held(obj: object, kind: str, name: str, value: object) -> None:
         if field.read(obj) is not value:
             field.write(obj, value)
     elif value is EMPTY:
-        cpython.instance_dict(obj).pop(name, None)
+        if not issubclass(type(obj), enum.Enum) or name != "_value_":  # older checkpoints hold fewer values
+            cpython.instance_dict(obj).pop(name, None)
     else:
         cpython.instance_dict(obj)[sys.intern(name)] = value
 
@@ -445,18 +446,20 @@ def _listed_slots(obj: object, plan: _Plan) -> Iterable[int]:
                 yield id(read_slot(slot, obj))
 
 
-def _leads_to_script(obj: object, known: set[int]) -> bool:
-    """Return whether a function, instance or tensor of the script that is not in `known` is near `obj`."""
-    level = [obj]
+def _is_scripts(obj: Any) -> bool:
+    if type(obj) is FunctionType:
+        return is_user_namespace(obj.__globals__)
+    return is_user_class(type(obj)) or "torch.Tensor" in _base_names(type(obj))
+
+
+def script_parts(level: list[Any], known: set[int]) -> list[Any]:
+    """Return the nearest functions, instances and tensors of the script around `level`, except those in `known`."""
     for _ in range(_MAX_DEPTH):
         level = [part for part in level if id(part) not in known and not _has_no_state(part)]
-        for part in level:
-            if type(part) is FunctionType and is_user_namespace(part.__globals__):
-                return True
-            if is_user_class(type(part)) or "torch.Tensor" in _base_names(type(part)):
-                return True
+        if found := list(filter(_is_scripts, level)):
+            return found
         level = gc.get_referents(*level)
-    return False
+    return []
 
 
 class ReferentCheck:
@@ -479,7 +482,7 @@ class ReferentCheck:
         if found and description.kind == "reduced":
             # A type that says how to pickle itself builds its private parts again, but not the script's objects.
             known = _described(description) | {id(obj)}
-            found = [(name, referent) for name, referent in found if _leads_to_script(referent, known)]
+            found = [(name, referent) for name, referent in found if script_parts([referent], known)]
         if not found:
             self._passed.add(shape)
             return None
