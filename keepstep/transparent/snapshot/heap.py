@@ -460,9 +460,6 @@ class Heap:
             self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)
             for module, name in adoptions(image):
                 _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
-        if image.header.omissions or leftovers:
-            reasons = filter(None, (*image.header.omissions, *leftovers, self.assumptions.unverified))
-            self.assumptions = dataclasses.replace(self.assumptions, unverified="; ".join(reasons))
         builder.retire_unused()
         del alive
 
@@ -470,6 +467,12 @@ class Heap:
         walker.capture.bulk.unstored = image.header.unstored
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
+        # A rule that checks its own restore reports a failure as an omission of this walk.
+        has_rule_failed = any(walker.node(key).kind == "rule" for key in walker.omissions)
+        own_omissions = self._object_omissions if has_rule_failed else ()
+        if omissions := (*(image.header.omissions or own_omissions), *leftovers):
+            reasons = filter(None, (*omissions, self.assumptions.unverified))
+            self.assumptions = dataclasses.replace(self.assumptions, unverified="; ".join(reasons))
         found = compare(image, in_version_of(self.image(), image), after_restore=True)
         self._set_origins({id(builder.built[key]): origin for key, origin in image.origins.items()})
         if found := [difference for difference in found if BOOKKEEPING not in difference.owners]:

@@ -100,13 +100,13 @@ REPORTED = {
     "list in a large pickle": (
         "class Large(library.Complete): pass\nheld = Large()\nheld.log = log = []\n"
         "held.execute('create table padding as select zeroblob(100000)')",
-        "log.append(0)",
+        "log.append(held.step())",
         "restored as copies",
     ),
     "changing singleton": ("held = library.DEFAULT", "held.step()", "library.DEFAULT"),
     "part of a pybind11 object": (
         "from torch.distributed import AllreduceOptions\nheld = AllreduceOptions().reduceOp",
-        "0",
+        "str(held.op)",
         "part of another native object",
     ),
 }
