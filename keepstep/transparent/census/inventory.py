@@ -6,7 +6,8 @@ import gc
 import sys
 import types
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
+from itertools import chain
 from typing import Any
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
@@ -23,6 +24,7 @@ from keepstep.transparent.census.watches import (
 )
 from keepstep.transparent.snapshot.large_data.writes import Words
 from keepstep.transparent.snapshot.modules import class_location
+from keepstep.transparent.snapshot.type_rules.caches import caches_one_result, only_result
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
 MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000
@@ -63,6 +65,10 @@ class LibraryInventory:
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
         self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
+        self._always_watched: set[int] = set()  # even while the snapshot holds them
+        self._unused_caches: dict[
+            int, object
+        ] = {}  # cached functions without parameters, by their empty dict
         self._postponed: list[tuple[Variable, object]] = []  # functions found before their own variables
         self._group: list[object] = []
         self._group_variables: list[Variable] = []
@@ -70,7 +76,11 @@ class LibraryInventory:
 
     def _covers(self, obj: object) -> bool:
         """A snapshot knows objects by address, so it may mistake a new one for one that has died."""
-        return id(obj) not in self._created and self._snapshot_covers(obj)
+        return (
+            id(obj) not in self._created
+            and self._snapshot_covers(obj)
+            and id(obj) not in self._always_watched
+        )
 
     # ---- building -------------------------------------------------------------------------------
 
@@ -130,7 +140,7 @@ class LibraryInventory:
                 )
                 continue
             for change in self.compare(watch):
-                for referent in gc.get_referents(change.obj):
+                for referent in change.new if change.is_first_use else gc.get_referents(change.obj):
                     self._add_objects(change.variable, referent)
         self._finish_adding()
 
@@ -249,6 +259,14 @@ class LibraryInventory:
                     self._created.add(id(obj.__dict__))
             elif kind is memo:
                 pending += objects.memo_contents(obj)
+                if (
+                    obj is start
+                    and variable is not None
+                    and caches_one_result(obj)
+                    and not (cache := cpython.read_cache(obj)[2])
+                ):
+                    self._unused_caches[id(cache)] = obj
+                    pending.append(cache)
             elif (cls is list or cls is dict or cls is set or cls is tuple) and len(
                 obj
             ) > MAX_CONTAINER_ITEMS:
@@ -292,7 +310,15 @@ class LibraryInventory:
             for key, change in covered.items():
                 self._seen.pop(key, None)
                 self._covered[key] = change.variable, change.obj
-        return [change for change in changes if id(change.obj) not in covered]
+        return list(self._with_first_uses(change for change in changes if id(change.obj) not in covered))
+
+    def _with_first_uses(self, changes: Iterable[LibraryChange]) -> Iterator[LibraryChange]:
+        """Replace the change of a cache's dict by that of its variable, if the new result could change."""
+        for change in changes:
+            if (cached := self._unused_caches.get(id(change.obj))) is None:
+                yield change
+            elif (result := only_result(cached)) is not cpython.EMPTY and self._is_mutable(result):
+                yield LibraryChange(change.variable, new=[result], is_first_use=True)
 
     def _compare_namespace(self, namespace: Namespace) -> list[LibraryChange]:
         changes = []
@@ -350,6 +376,40 @@ class LibraryInventory:
         namespaces = (objects.module_variables(module) for module in self._modules.values())
         seen: dict[int, object] = {id(variables): variables for variables in namespaces}
         return any(found is obj for found, _, _ in self._walk(start, seen, None))
+
+    # ---- objects that the snapshot holds too ----------------------------------------------------
+
+    def _is_mutable(self, obj: object) -> bool:
+        return self._classify(obj)[0] is CensusKind.MUTABLE and not objects.is_value(obj)
+
+    def mutable_among(self, address_sets: Iterable[Set[int]]) -> list[object]:
+        """Return the libraries' mutable objects that have any of these addresses."""
+        found: list[object] = []
+        for addresses in address_sets:
+            found += [self._seen[key] for key in self._seen.keys() & addresses]
+            found += [self._covered[key][1] for key in self._covered.keys() & addresses]
+        return list(filter(self._is_mutable, found))
+
+    def released(self) -> list[object]:
+        """Return the libraries' mutable objects that were left to the snapshot, which no longer holds them."""
+        return [
+            obj
+            for variable, obj in self._covered.values()
+            if not self._snapshot_covers(obj) and self._is_mutable(obj) and self.leads_to(variable, obj)
+        ]
+
+    def by_variable(self, addresses: Set[int]) -> dict[Variable, list[object]]:
+        """Group objects by the variable that leads to them. Exempt ones have none. This reads the whole inventory."""
+        groups = (watch.members() for watch in self.watches if isinstance(watch, ObjectGroup))
+        found: dict[Variable, list[object]] = {}
+        for variable, obj in chain(self._covered.values(), *groups):
+            if id(obj) in addresses:
+                found.setdefault(variable, []).append(obj)
+        return found
+
+    def keep_watching(self, shared: Iterable[object]) -> None:
+        """Report the changes of these objects although the snapshot holds them."""
+        self._always_watched.update(map(id, shared))
 
 
 def _is_installed(variables: dict[str, Any]) -> bool:

@@ -11,6 +11,7 @@ import gc
 import sys
 import types
 import zlib
+from collections import ChainMap
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +21,7 @@ from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import class_location
+from keepstep.transparent.snapshot.type_rules.caches import caches_one_result
 from keepstep.worker.tensors.buffers import host_memory
 
 Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
@@ -146,6 +148,27 @@ def memo_contents(memo: object) -> list[object]:
     for part in gc.get_referents(memo):
         contents += part.values() if type(part) is dict else [part]
     return contents
+
+
+def is_cache_of_calls(obj: object) -> bool:
+    """Return whether `obj` is an `lru_cache` that has a result for each combination of arguments."""
+    return type(obj) is functools._lru_cache_wrapper and not caches_one_result(obj)
+
+
+def is_value(obj: object) -> bool:
+    """Return whether `obj` is compared and hashed by its contents, which must then be constant."""
+    cls = type(obj)
+    if issubclass(cls, torch.Tensor):
+        return False
+    inherited = ChainMap(*map(class_variables, _class_bases(cls)[:-1]))
+    return "__eq__" in inherited and inherited.get("__hash__") not in (None, object.__hash__)
+
+
+def is_always_rebuilt(obj: object) -> bool:
+    """Return whether `obj` has state that a restore may not be able to write into an existing object."""
+    cls = type(obj)
+    is_native_iterator = "__next__" in class_variables(cls) and layout_of(cls) is None
+    return is_native_iterator or issubclass(cls, (bytearray, array.array))
 
 
 def same_value(old: object, new: object) -> bool:

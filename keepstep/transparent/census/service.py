@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 
 from keepstep.transparent.census.inventory import LibraryInventory
+from keepstep.transparent.census.sharing import SharedObjects
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.problems import library_fix
@@ -45,6 +46,7 @@ class Census:
         self.passed = False
         self._heap, self._report = heap, report
         self._inventory: LibraryInventory | None = None
+        self._shared: SharedObjects | None = None
         self._step = 0  # of the last capture
         self._baseline_step = 0
         self._complete_step = 0  # of the last full pass
@@ -83,6 +85,7 @@ class Census:
         if self._inventory is not None:
             with self._guarded():
                 self._inventory.watch_released()
+                self._check_sharing()
                 self._confirm(self._inventory)
                 self._inventory.index()
         elif not self._failure:
@@ -94,6 +97,7 @@ class Census:
     def close(self) -> None:
         """Free the inventory. No capture follows."""
         self._inventory = None
+        self._shared = None
 
     def withhold(self, reason: str) -> None:
         """Fail for the next few steps, because a recovery from the latest snapshot would be unverified."""
@@ -138,7 +142,7 @@ class Census:
             with collector_paused():
                 yield
         except Exception as error:
-            self._inventory = None
+            self.close()
             self._fail(f"the census has stopped: {type(error).__name__}: {error}")
 
     def _fail(self, reason: str) -> None:
@@ -157,6 +161,19 @@ class Census:
             inventory.index()
             self._inventory, self._left_s = inventory, time.perf_counter()
             self._baseline_step = self._complete_step = self._step
+            self._shared = SharedObjects(self._heap, inventory)
+            self._heap.after_walk = self._after_walk
+
+    def _after_walk(self, new_addresses: list[Set[int]]) -> None:
+        if self._shared is not None:
+            with self._guarded():
+                self._shared.after_walk(new_addresses)
+
+    def _check_sharing(self) -> None:
+        if self._shared is not None and (found := self._shared.unrestorable()) is not None:
+            variable, reason = found
+            finding = f"shares an object with the script, but cannot be captured: {reason}"
+            self.withhold(_with_advice(variable, finding))
 
     def _compare_written(self, inventory: LibraryInventory, *, first_holder: int) -> None:
         recent, older = inventory.compare_written()
@@ -197,10 +214,12 @@ class Census:
         heap, adopted = self._heap, set(self._heap.adopted)
         for change in changes:
             variable = change.variable
+            if self._shared is not None:
+                self._shared.note_change(variable)
             if variable in adopted and change.obj is ABSENT:
                 continue
             # No snapshot lacks such a change. It is adopted all the same, in case the script holds the new object.
-            is_equal = inventory.is_equal_replacement(change)
+            is_equal = change.is_first_use or inventory.is_equal_replacement(change)
             if first_holder is not None and variable not in adopted and not is_equal:
                 self._lacking[variable] = range(self._complete_step + 1, first_holder)
             if variable in heap.abandoned:
@@ -242,7 +261,11 @@ class Census:
             self._fail_for(variable, "holds more data than the census can watch")
 
     def _fail_for(self, variable: tuple[str, str], finding: str) -> None:
-        """Report a library's global, given as (module, name)."""
-        module, name = variable
-        fix = library_fix(module.partition(".")[0], f"the module {module}")
-        self._fail(f"{module}.{name} {finding}. {fix.removesuffix('.')}")
+        self._fail(_with_advice(variable, finding))
+
+
+def _with_advice(variable: tuple[str, str], finding: str) -> str:
+    """Return the report on a library's global, given as (module, name)."""
+    module, name = variable
+    fix = library_fix(module.partition(".")[0], f"the module {module}")
+    return f"{module}.{name} {finding}. {fix.removesuffix('.')}"

@@ -38,12 +38,14 @@ class LibraryChange:
     Attributes:
         old: What the variable or the object referred to. Empty if the change is of another kind.
         new: What it refers to now.
+        is_first_use: Whether a cached function has only built its result, as a replacement's would.
     """
 
     variable: Variable
     obj: object = ABSENT
     old: Sequence[object] = ()
     new: Sequence[object] = ()
+    is_first_use: bool = False
 
 
 def _identical(old: Collection[object], new: Collection[object]) -> bool:
@@ -93,6 +95,10 @@ class ObjectGroup:
     def containers(self) -> list[Any]:
         """The dicts, lists, sets and deques, including instances of their subclasses."""
         return [obj for obj in self._objects[::2] if issubclass(type(obj), (dict, list, set, deque))]
+
+    def members(self) -> Iterator[tuple[Variable, object]]:
+        """Iterate over the objects, each with its variable."""
+        return zip(self._variables, self._objects[::2], strict=True)
 
     def compare(self) -> list[LibraryChange]:
         """Return the objects that have changed since the last look."""

@@ -20,6 +20,7 @@ from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
+from keepstep.transparent.snapshot.large_data.shared_parts import restore_shared_parts
 from keepstep.transparent.snapshot.modules import load, namespace_of
 from keepstep.transparent.snapshot.sharing import share_values
 from keepstep.transparent.snapshot.views.placement import ViewPlacement
@@ -39,9 +40,11 @@ class Matching:
         self.partners: dict[int, int] = {}
         self._horizon = max(image.header.established, own.header.number)
         self._in_place: set[int] = set()  # the ids of nodes that are restored in place however young they are
-        # Library singletons and the items of pools have identities that no path overrides.
+        # Library singletons and the parts of reused pools have identities that no path overrides.
         self._taken = {key for key, node in own.table.items() if node.owning_global is not None}
-        self._taken.update(key for key, _, _ in own.header.aliases)
+        digests = {node.meta[0] for node in image.table.values() if node.kind == "pool"}
+        reused = {key for key, node in own.table.items() if node.kind == "pool" and node.meta[0] in digests}
+        self._taken.update(key for key, pool, _ in own.header.aliases if pool in reused)
         computed, own_computed = _computed(image), _computed(own)
         by_origin = {origin: key for key, origin in own.origins.items()}
         for key, origin in image.origins.items():
@@ -155,7 +158,12 @@ class Builder:
             zip(matching.own.table, cpython.objects_at(array("Q", matching.own.table)), strict=True)
         )
         self._existing = {key: self._own[own_key] for key, own_key in matching.partners.items()}
-        self._aliases = {key: (pool, index) for key, pool, index in self.image.header.aliases}
+        # The part of a decoded pool is only a copy, so the node's object takes its place instead.
+        self._aliases = {
+            key: (pool, position)
+            for key, pool, position in self.image.header.aliases
+            if pool in self._existing
+        }
         self._creating: set[int] = set()
         self._memory = capture.memory
         self._views = ViewPlacement(self.image, matching.own, self._existing)
@@ -164,6 +172,7 @@ class Builder:
     def build(self) -> Any:
         """Build all objects, and return that of the root."""
         order = self._children_first()
+        changed_pools = restore_shared_parts(self.image, self._obtain)
         for key in order:
             obj = self._obtain(key)
             try:
@@ -181,8 +190,9 @@ class Builder:
             order, lambda key, node: last.update({key: KINDS[node.kind].finish(self.built[key], node, self)})
         )
         self._for_each([key for key in order if last[key] is not None], lambda key, _: last[key]())
-        for pool in self._views.move_pooled_views(self.value):
+        for pool in changed_pools.union(self._views.move_pooled_views(self.value)):
             self._memory.forget_pool(pool)
+            pool.guard_again()
         return self.built[self.image.header.root]
 
     def retire_unused(self) -> None:
@@ -258,8 +268,8 @@ class Builder:
         if node.owning_global is not None:
             return load(*node.owning_global)
         if key in self._aliases:
-            pool, index = self._aliases[key]
-            return self._obtain(pool).items[index]
+            pool, position = self._aliases[key]
+            return self._obtain(pool).parts.at(position)
         return self._existing.get(key)
 
     def _for_each(self, keys: Collection[int], action: Callable[[int, HeapNode], object]) -> None:

@@ -8,10 +8,10 @@ import re
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence, Set
 from dataclasses import dataclass
 from itertools import chain
-from types import FrameType, FunctionType
+from types import FrameType
 from typing import Any
 
 from keepstep.core.replicas.comparison import list_names
@@ -19,6 +19,7 @@ from keepstep.transparent import clocks, cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
+from keepstep.transparent.snapshot.adopted import read_adopted, write_adopted
 from keepstep.transparent.snapshot.attribution import Attribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
@@ -41,7 +42,7 @@ from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import fall_back_to_pickling
 from keepstep.transparent.snapshot.kinds.referents import write_held
 from keepstep.transparent.snapshot.kinds.torch_fields import in_restore_order
-from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
+from keepstep.transparent.snapshot.modules import UserModules, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.type_rules import standard_rules
@@ -124,12 +125,15 @@ class Heap:
         adopted: The library globals that are roots, as (module, name).
         abandoned: Those that were adopted and can no longer be captured, with the reason.
         assumptions: What the last restore has taken on trust.
+        after_walk: Called within a capture, with the addresses of the objects that are new in it. What it adopts is
+            part of that capture.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool = False) -> None:
         self.adopted: set[tuple[str, str]] = set()
         self.abandoned: dict[tuple[str, str], str] = {}
         self.assumptions = Assumptions()
+        self.after_walk: Callable[[list[Set[int]]], None] | None = None
         self._problems: list[Problem] = []  # of the last walk's objects
         self._omissions: tuple[str, ...] = ()
         self._object_omissions: tuple[str, ...] = ()
@@ -293,8 +297,9 @@ class Heap:
                 alive = walker.walk(root, births, between_phases)
                 self._root = id(root)
                 between_phases = None
+                has_adopted = with_storages and self._adopt_shared()
                 has_released = capture.bulk.release_shared(walker.keys(), walker.added)
-                if not (has_released or (walker.problems and self._work_around_problems())):
+                if not (has_adopted or has_released or (walker.problems and self._work_around_problems())):
                     break
             memory_map = capture.memory.finish(WalkedHeap(walker.keys(), walker.node, self._stack.left_out))
         finally:
@@ -302,7 +307,8 @@ class Heap:
             self._stack.left_out.clear()
             capture.unread, capture.bulk.in_setup = dict, False
         self._site = self._stack.site(frames)
-        aliases = capture.bulk.aliases(walker.keys(), walker.added)
+        shared_parts = capture.bulk.shared_parts
+        capture.bulk.update_shared_parts(walker.keys(), walker.added)
         walker.added.clear()
         attribution = Attribution(self._root, walker.node, frames)
         self._problems = attribution.problems(walker.problems, _MAX_REPORTED)
@@ -314,13 +320,15 @@ class Heap:
             walker.number,
             self._established,
             capture.bulk.unstored,
-            aliases,
+            shared_parts.aliases(),
             self._unchecked_containers,
             VERSION,
             self._omissions,
             (memory_map.stored(),),
+            shared_parts.links(),
         )
-        data = {id(page): page for page in chain(capture.memory.pages, *walker.data_pages.values())}
+        data_pages = chain(capture.memory.pages, shared_parts.pages(), *walker.data_pages.values())
+        data = {id(page): page for page in data_pages}
         self._pages, self._image = (
             (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values(), self._origins),
             None,
@@ -348,7 +356,7 @@ class Heap:
             roots["__main__"] = frames[0].f_globals
         roots |= self._stack.read(frames) | self._threads.read() | {_EXTRA: extra} | self._process.capture()
         for module, name in sorted(self.adopted):
-            roots[f"{ADOPTED}{module}:{name}"] = _adopted_value(module, name)
+            roots[f"{ADOPTED}{module}:{name}"] = read_adopted(module, name)
         return roots
 
     def _work_around_problems(self) -> bool:
@@ -384,16 +392,27 @@ class Heap:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
 
+    def _adopt_shared(self) -> bool:
+        """Call `after_walk`, and return whether it has adopted anything."""
+        count = len(self.adopted)
+        if self.after_walk is not None:
+            self.after_walk([self._walker.added, *self._walker.capture.bulk.new_addresses()])
+        return len(self.adopted) > count
+
     def why_not_adoptable(self, module: str, name: str) -> str | None:
         """Return why a library's global cannot be captured, or None."""
         trial = HeapWalker(self._storages, isolated=False)
         trial.capture.with_storages, trial.capture.script_globals = False, self._walker.capture.script_globals
         trial.known = self._walker.keys()
-        root = Scope("", {f"{ADOPTED}{module}:{name}": _adopted_value(module, name)})
+        root = Scope("", {f"{ADOPTED}{module}:{name}": read_adopted(module, name)})
         with collector_paused():
             trial.walk(root)
         where = paths(id(root), trial.node, trial.problems)
         return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), None)
+
+    def addresses(self) -> Set[int]:
+        """Return the addresses of the objects that have nodes in the last capture."""
+        return self._walker.keys()
 
     def covers(self, obj: object) -> bool:
         """Return whether the last capture holds the state of `obj`, and not just its name."""
@@ -459,7 +478,7 @@ class Heap:
             is_assumed = self._storages.is_assumed_constant
             self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)
             for module, name in adoptions(image):
-                _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
+                write_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
         builder.retire_unused()
         del alive
 
@@ -525,29 +544,3 @@ def _restore_held(builder: Builder, own: Image) -> None:
         for name, child in held.items():
             if (value := builder.value(child)) is not UNREAD:
                 write_held(obj, node.kind, name, value)
-
-
-def _adopted_value(module: str, name: str) -> object:
-    """Return an adopted global. A library's function would only be named, so its state is added."""
-    value = find(module, name)
-    if type(value) is not FunctionType:
-        return value
-    parts = ("__closure__", "__defaults__", "__kwdefaults__", "__dict__")
-    return Scope("function", {"itself": value} | {part: getattr(value, part) for part in parts})
-
-
-def _set_adopted(module: str, name: str, captured: Any) -> None:
-    value = captured.values["itself"] if type(captured) is Scope else captured
-    path, _, attribute = name.rpartition(".")
-    owner = load(module, path)
-    if find(module, name) is value:
-        return
-    if not isinstance(owner, type):
-        if value is EMPTY:
-            del namespace_of(owner)[attribute]
-        else:
-            namespace_of(owner)[attribute] = value
-    elif value is EMPTY:
-        type.__delattr__(owner, attribute)
-    else:
-        type.__setattr__(owner, attribute, value)

@@ -48,10 +48,12 @@ class SnapshotHeader(NamedTuple):
         number: Counts the captures, across replacements.
         established: The last capture whose objects are restored in place.
         unstored: How many pools that were too large to store have been built since the first capture.
-        aliases: (key, pool's key, index) for each node that is also an item of a pool.
+        aliases: (key, pool's key, position) for each node that is also a part of a pool. See `PoolParts`.
         unchecked: The keys of the containers whose pools this capture has not checked whole.
         omissions: `Snapshot.omissions`.
         memory_maps: A stored `MemoryMap` for each process that the nodes come from. None up to release 0.4.0.
+        links: (pool's key, source pool's key, digest) for the parts that occur several times in pools. The page
+            of that digest has pairs of positions: in the pool, and in the source.
     """
 
     root: int
@@ -64,6 +66,7 @@ class SnapshotHeader(NamedTuple):
     version: int = 1
     omissions: tuple[str, ...] = ()
     memory_maps: tuple[Any, ...] | None = None
+    links: tuple[tuple[int, int, bytes], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -198,7 +198,10 @@ class Blocks(ObjectKind):
 
 
 class Pooled(ObjectKind):
-    """A `ItemPool`. A replacement uses its own if that has the same digest. Its children are the detached items."""
+    """A `ItemPool`. A replacement uses its own if that has the same digest.
+
+    Its children are the detached items, which a restore puts back like any other aliases.
+    """
 
     def describe(self, obj: ItemPool, capture: CaptureContext) -> Description:
         pages = obj.pages
@@ -235,9 +238,6 @@ class Pooled(ObjectKind):
         pool.rebase()
         pool.checks = FULL_CHECKS
         return pool.detach(detached) if detached else pool
-
-    def fill(self, obj: ItemPool, node: HeapNode, restore: RestoreContext) -> None:
-        obj.put_detached(restore.values(node.children))
 
 
 class Single(ObjectKind):

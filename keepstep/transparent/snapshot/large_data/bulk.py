@@ -27,6 +27,7 @@ from keepstep.transparent.snapshot.large_data.pools import (
     flat_pool,
     record_pool,
 )
+from keepstep.transparent.snapshot.large_data.shared_parts import SharedParts
 from keepstep.transparent.snapshot.layout import InstanceLayout
 
 #: Containers with fewer items are always walked.
@@ -102,14 +103,13 @@ class Bulk:
 
     def __init__(self, reducer: Reducer | None, histories: Histories) -> None:
         self.histories = histories
+        self.shared_parts = SharedParts()
         self.tracked: dict[int, Tracked] = {}
         self.exact: set[int] = set()
         self.in_setup = True
         self.unstored = 0
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
-        # Each pool's index, and the keys in it.
-        self._aliases: dict[int, tuple[dict[int, int], list[int]]] = {}
         self._credit_bytes = 0
         self._checked_s = time.perf_counter()
 
@@ -264,19 +264,14 @@ class Bulk:
             if any(not column.pool.is_checked or column.pool.is_truncated for column in tracked.columns)
         )
 
-    def aliases(self, keys: Set[int], added: set[int]) -> tuple[tuple[int, int, int], ...]:
-        """Return (key, pool's key, index) for each of `keys` that is also an item of a pool.
+    def new_addresses(self) -> list[Set[int]]:
+        """After a walk: return the addresses of the objects that pools and histories have just taken in."""
+        return [*self.shared_parts.new_addresses(self.pools(Content.RECORDS)), self.histories.new_addresses()]
 
-        `added` are the keys that are new since the last call.
-        """
-        known, self._aliases = self._aliases, {}
-        for pool in self.pools(Content.RECORDS):
-            if id(pool) in keys:
-                index, earlier = known.get(id(pool), (None, []))
-                candidates = keys & added.union(earlier) if index is pool.index else keys
-                self._aliases[id(pool)] = pool.index, sorted(pool.index.keys() & candidates)
-        return tuple(
-            (key, pool, index[key]) for pool, (index, found) in self._aliases.items() for key in found
+    def update_shared_parts(self, keys: Set[int], added: set[int]) -> None:
+        """See `SharedParts.update`."""
+        self.shared_parts.update(
+            [pool for pool in self.pools(Content.RECORDS) if id(pool) in keys], keys, added
         )
 
     def _presumed_constant(self) -> list[ItemPool]:
@@ -312,7 +307,7 @@ def _select(pool: ItemPool, items: list[Any]) -> Column | None:
     if cpython.same_items(items, pool.items):
         return Column(pool.items, pool)
     try:
-        order = array("I", map(pool.index.__getitem__, map(id, items)))
-    except KeyError:
+        order = array("I", map(pool.parts.index.__getitem__, map(id, items)))
+    except (KeyError, OverflowError):  # the position of an object within an item is too large
         return None
     return Column(items, pool, data_page(order.tobytes()))

@@ -214,6 +214,10 @@ class Histories:
     def unchecked(self) -> list[int]:
         return [key for key, history in self.tracked.items() if not history.is_checked]
 
+    def new_addresses(self) -> set[int]:
+        """Return the addresses of the objects that have been sealed since the last `release_shared`."""
+        return set(map(id, chain.from_iterable(block.parts for block in self._new_blocks)))
+
     def release_shared(self, keys: Set[int], added: set[int], pools: Sequence[ItemPool]) -> bool:
         """After a walk: drop the blocks with objects that other paths lead to. Returns whether to walk again.
 
@@ -224,11 +228,13 @@ class Histories:
         sealed = self._owners.keys()
         shared = {key for key in sealed & added if key in keys}
         for block in self._new_blocks:
-            for others in (keys, *(pool.index for pool in pools)):
+            for others in (keys, *(pool.parts.index for pool in pools)):
                 shared.update(filter(others.__contains__, map(id, block.parts)))
         for pool in pools:
-            if sealed and pool not in self._known_pools:
-                shared |= sealed & pool.index.keys()
+            if sealed:
+                shared |= sealed & (
+                    pool.parts.exchanged if pool in self._known_pools else pool.parts.index.keys()
+                )
         self._new_blocks = []
         self._known_pools = pools
         places = {self._owners[key] for key in sealed & shared}

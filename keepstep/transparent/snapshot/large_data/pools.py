@@ -12,13 +12,14 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.pages import DATA
 from keepstep.transparent.snapshot.large_data.array_guards import MIN_GUARDED_BYTES, ArrayGuard
+from keepstep.transparent.snapshot.large_data.parts import PoolParts
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard, UnguardableError
 from keepstep.transparent.snapshot.modules import per_class, type_name
 
@@ -34,6 +35,8 @@ _MAX_FROZEN_BYTES = 1 << 30  # of a larger immutable object, only this much is c
 _MAX_DETACHED_CHUNKS = 16
 # Of one pool. A script that keeps writing equal values would otherwise pay for a new one each time.
 _MAX_GUARDS = 8
+
+_serials = count()
 
 
 class UnpoolableError(Exception):
@@ -125,6 +128,8 @@ class ItemPool:
 
     Attributes:
         items: The objects themselves. The list is the pool's own.
+        parts: The mutable objects of a pool of records, once it is encoded or rebased.
+        serial: Orders the pools by their age.
         checks: How many more captures will check the whole pool, whatever that costs.
         detached: The chunks whose items are walked like other objects, because one of them has changed.
         is_checked: Whether the last capture has found all items unchanged.
@@ -134,6 +139,8 @@ class ItemPool:
     def __init__(self, content: Content, items: list[Any], step: int, reducer: Reducer | None = None) -> None:
         self.content, self.items, self.step = content, items, step
         self.chunks: list[PickledChunk] = []
+        self.parts = PoolParts([], step)
+        self.serial = next(_serials)
         self.checks = 0
         self.detached: tuple[int, ...] = ()
         self.is_checked = True
@@ -141,11 +148,8 @@ class ItemPool:
         self._guard: RecordGuard | ArrayGuard | None = None
         self._guards_left = _MAX_GUARDS if content in (Content.RECORDS, Content.SEALED) else 0
         self._reducer = reducer
-        self._buffers: dict[
-            int, list[Any]
-        ] = {}  # the arrays and tensors in each chunk, in the pickle's order
+        self._sealed_buffers: list[Any] = []  # in the pickle's order
         self._baseline: list[PickledChunk] = []
-        self._index: dict[int, int] | None = None
 
     @property
     def digest(self) -> bytes:
@@ -165,13 +169,6 @@ class ItemPool:
         """The pages of the chunks. Empty if only digests are kept."""
         pages = tuple(chunk.page for chunk in self.chunks if chunk.page is not None)
         return pages if len(pages) == len(self.chunks) else ()
-
-    @property
-    def index(self) -> dict[int, int]:
-        """The position of each item, by its address."""
-        if self._index is None:
-            self._index = dict(zip(map(id, self.items), range(len(self.items)), strict=True))
-        return self._index
 
     def encode(self, keep_bytes: int, previous: ItemPool | None = None) -> ItemPool:
         """Serialize the items, and keep the result if it is at most `keep_bytes`.
@@ -194,14 +191,19 @@ class ItemPool:
             keep_bytes -= self.chunks[-1].size
         if keep_bytes < 0:
             self.chunks = [PickledChunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
-        self._renew_guard()
+        self._watch_items()
         return self
 
     def rebase(self) -> None:
         """Take the items as unchanged. Those of a decoded pool may not give the very bytes that they came from."""
         if self.content in (Content.RECORDS, Content.SEALED):
             self._baseline = [self._encode_first(number, 0) for number in range(len(self.chunks))]
-            self._renew_guard()
+            self._watch_items()
+
+    def _watch_items(self) -> None:
+        if self.content is Content.RECORDS:
+            self.parts = PoolParts(self.items, self.step)
+        self._renew_guard()
 
     def _renew_guard(self) -> None:
         """Guard the items as they are now, which must be as they were serialized."""
@@ -255,51 +257,47 @@ class ItemPool:
     def detach(self, numbers: Iterable[int]) -> ItemPool:
         """Return a copy in which these chunks are detached too. All others must be unchanged."""
         pool = copy.copy(self)
-        pool.items, pool.detached = list(self.items), tuple(sorted({*self.detached, *numbers}))
-        pool._guards_left += self._guard is not None
-        pool._renew_guard()
+        pool.detached = tuple(sorted({*self.detached, *numbers}))
+        pool.guard_again()
         return pool
 
-    def put_detached(self, items: list[Any]) -> None:
-        """Put restored objects in the place of the detached items."""
-        for position, item in zip(self.detached_positions(), items, strict=True):
-            if self.items[position] is not item:
-                self.items[position], self._index = item, None
+    def guard_again(self) -> None:
+        """Guard the items after Keepstep has exchanged or detached some, which does not count against the script."""
+        self._guards_left += self._guard is not None
+        self._renew_guard()
 
     def chunk_has_changed(self, number: int) -> bool:
-        """Return whether the items of a chunk no longer give its digest, and are not detached."""
+        """Return whether the items of a chunk have other values or another sharing, and are not detached."""
         if number in self.detached:
             return False
         try:
             digest = self._encode_chunk(number, 0, self._reducer).digest
-            return digest not in (self.chunks[number].digest, (self._baseline or self.chunks)[number].digest)
+            if digest not in (self.chunks[number].digest, (self._baseline or self.chunks)[number].digest):
+                return True
+            return self.content is Content.RECORDS and not self.parts.follow_equal_replacements(number)
         except Exception:  # it now holds something that cannot be pooled
             return True
 
     def attached_buffers(self) -> Iterator[tuple[int, Any]]:
         """Yield the arrays and tensors outside the detached chunks, with positions that a decoded pool has too."""
-        first = 0
-        for number, buffers in self._buffers.items():
-            if number not in self.detached:
-                yield from ((position, obj) for position, obj in enumerate(buffers, first) if obj is not None)
-            first += len(buffers)
+        yield from ((position, obj) for position, obj in enumerate(self._sealed_buffers) if obj is not None)
+        for position, obj in self.parts.instances(_is_buffer):
+            if self.parts.chunk_of(position) not in self.detached:
+                yield position, obj
 
     def _encode_first(self, number: int, keep_bytes: int) -> PickledChunk:
-        """Encode a chunk, and note its arrays and tensors."""
-        if self.content in (Content.FLAT, Content.FROZEN):
+        """Encode a chunk. Of a sealed object, note the arrays and tensors."""
+        if self.content is not Content.SEALED:
             return self._encode_chunk(number, keep_bytes, self._reducer)
-        found: list[Any] = []
-        is_sealed = self.content is Content.SEALED
+        found = []
 
         def note(obj: Any) -> Any:
-            if _is_buffer(type(obj)) and (type(obj).__weakrefoffset__ or not is_sealed):
-                # The pickling of a sealed object may make copies, which must not stay alive.
-                found.append(weakref.ref(obj) if is_sealed else obj)
-            return NotImplemented if self._reducer is None else self._reducer(obj)
+            if _is_buffer(type(obj)) and type(obj).__weakrefoffset__:
+                found.append(weakref.ref(obj))  # pickling may make copies, which must not stay alive
+            return NotImplemented
 
         chunk = self._encode_chunk(number, keep_bytes, note)
-        if found:
-            self._buffers[number] = [reference() for reference in found] if is_sealed else found
+        self._sealed_buffers = [reference() for reference in found]
         return chunk
 
     def _encode_chunk(self, number: int, keep_bytes: int, reducer: Reducer | None) -> PickledChunk:

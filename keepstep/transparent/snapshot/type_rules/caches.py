@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable
+from inspect import CO_VARARGS, CO_VARKEYWORDS
+from types import FunctionType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -46,22 +49,49 @@ class CachedFunctions(SnapshotRule):
         return functools.lru_cache(*state[1:3])(state[0])
 
     def restore(self, obj: Any, state: Any) -> None:
-        function, maxsize, typed, mark, contents = state
+        _, maxsize, typed, mark, contents = state
         if contents is cpython.read_cache(obj)[2]:
             return
         entries = contents.items() if maxsize is None else zip(contents[::2], contents[1::2], strict=True)
-        results: list[object] = []
+        _set_entries(obj, entries, mark=mark, typed=typed)
 
-        def answer(*args: object, **kwargs: object) -> object:
-            return results.pop()
 
-        # A call is the only way to add an entry, so a stand-in gives the recorded results.
-        obj.cache_clear()
-        cpython.replace_field(obj, function, answer)
-        try:
-            for key, result in entries:
-                results[:] = [result]
-                args, kwargs = _arguments(key, mark, typed)
-                obj(*args, **kwargs)
-        finally:
-            cpython.replace_field(obj, answer, function)
+def _set_entries(obj: Any, entries: Iterable[tuple[Any, object]], *, mark: object, typed: bool) -> None:
+    function = cpython.read_cache(obj)[0]
+    results: list[object] = []
+
+    def answer(*args: object, **kwargs: object) -> object:
+        return results.pop()
+
+    # A call is the only way to add an entry, so a stand-in gives the recorded results.
+    obj.cache_clear()
+    cpython.replace_field(obj, function, answer)
+    try:
+        for key, result in entries:
+            results[:] = [result]
+            args, kwargs = _arguments(key, mark, typed)
+            obj(*args, **kwargs)
+    finally:
+        cpython.replace_field(obj, answer, function)
+
+
+def caches_one_result(obj: object) -> bool:
+    """Return whether `obj` caches a function without parameters, which is how libraries build a singleton on demand."""
+    if type(obj) is not functools._lru_cache_wrapper:
+        return False
+    function = cpython.read_cache(obj)[0]
+    if type(function) is not FunctionType:
+        return False
+    code = function.__code__
+    return not (code.co_argcount or code.co_kwonlyargcount or code.co_flags & (CO_VARARGS | CO_VARKEYWORDS))
+
+
+def only_result(cached: Any) -> object:
+    """Return the result that such a function has cached, or EMPTY."""
+    _, _, cache, entries = cpython.read_cache(cached)
+    return entries[1] if entries else cache.get((), cpython.EMPTY)
+
+
+def set_only_result(cached: Any, result: object) -> None:
+    """The inverse of `only_result`."""
+    _set_entries(cached, [] if result is cpython.EMPTY else [((), result)], mark=None, typed=False)

@@ -104,7 +104,7 @@ class ViewPlacement:
         owner = value([place.key])
         number = place.number
         if type(owner) is ItemPool:
-            owner = owner.items[number]
+            owner = owner.parts.at(number)
             number = 0
         block = blocks_of(owner)[number]
         # A resume that merges the script's changes may have given the owner another size.

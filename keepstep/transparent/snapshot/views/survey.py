@@ -95,11 +95,13 @@ class _PooledViews:
         page: Lists them.
         bases: The addresses of all their bases.
         foreign: One view for each last base whose memory is not plain.
+        objects: The views, which keep their bases alive.
     """
 
     page: PickledChunk
     bases: set[int]
     foreign: list[tuple[MappedView, _Bases]]
+    objects: list[Any]
 
 
 class MemorySurvey:
@@ -249,12 +251,12 @@ class MemorySurvey:
         )
         blocks = _blocks(owners - views.keys())
         for pool in self._bulk.pools(Content.RECORDS):
-            for key in pool.index.keys() & (bases - walked):
+            for key in pool.parts.index.keys() & (bases - walked):
                 if _type_at(key) is BufferType.ARRAY and not _is_shared(
                     _object(key), _Bases.of(_object(key))
                 ):
                     blocks += [
-                        block._replace(key=id(pool), number=pool.index[key]) for block in _blocks([key])
+                        block._replace(key=id(pool), number=pool.parts.index[key]) for block in _blocks([key])
                     ]
         return blocks
 
@@ -370,6 +372,7 @@ def _pooled_views(pool: ItemPool) -> _PooledViews | None:
     """List the views in a pool. Of a sealed object, such as a frame, the script may view any array."""
     is_sealed = pool.content is Content.SEALED
     views = []
+    objects = []
     keys: set[int] = set()
     foreign = {}
     for position, obj in pool.attached_buffers():
@@ -384,6 +387,7 @@ def _pooled_views(pool: ItemPool) -> _PooledViews | None:
         if obj.nbytes and (_is_shared(obj, bases) or (is_sealed and bases.source is MemorySource.PLAIN)):
             view = locate_view(obj, position)
             views.append(tuple(view))
+            objects.append(obj)
             keys.update(bases.keys if is_sealed else bases.keys[1:])
             # An opaque base with one view and no other user holds the result of a native function.
             is_result = bases.source is MemorySource.OPAQUE and not is_tensor and bases.are_private()
@@ -391,7 +395,7 @@ def _pooled_views(pool: ItemPool) -> _PooledViews | None:
                 foreign[bases.keys[-1]] = view._replace(key=id(pool)), bases
     if not views:
         return None
-    return _PooledViews(data_page(zlib.compress(pack(views), 1)), keys, list(foreign.values()))
+    return _PooledViews(data_page(zlib.compress(pack(views), 1)), keys, list(foreign.values()), objects)
 
 
 def _is_tensor_view(tensor: Any) -> bool:
