@@ -70,6 +70,7 @@ class StartDrill:
     """Tell an idle spare to repeat a step of `rank`, which serves it at `address`. It replies with `DrillFinished`.
 
     With `caches_only`, it takes no tensors, and runs the script only to fill the caches of its node.
+    With `segment_kind`, it waits for a long step segment of that kind.
     """
 
     worker: int
@@ -78,6 +79,7 @@ class StartDrill:
     address: str
     timeout_s: float = 3600.0
     caches_only: bool = False
+    segment_kind: int | None = None
 
 
 @message("Lend")

@@ -59,10 +59,14 @@ class RecordingVolume:
 
 @dataclass(frozen=True, slots=True)
 class DrillPlan:
-    """The scope of a drill, and the reason if its cost keeps it from repeating steps."""
+    """The scope of a drill, and the reason if its cost keeps it from repeating steps.
+
+    Once the steps are recorded, `segment_kinds` are those of the long ones among them.
+    """
 
     scope: DrillScope
     reason: str | None = None
+    segment_kinds: tuple[int, ...] = ()
 
 
 def plan_drill(state_bytes: int, recording: RecordingVolume, room_bytes: int) -> DrillPlan:

@@ -169,6 +169,7 @@ class CommitCoordinator:
         self._committed_ns = 0
         self._rate_report: RateReport | None = None  # after a resume with changes
         backward_loss.recorder.is_recording = True
+        drills.begin_segment()
         faults.at("setup")
         faults.begin_block()
 
@@ -194,6 +195,7 @@ class CommitCoordinator:
         route = dataclasses.replace(record.route, files=self._inputs.completed(record.route.files))
         record = dataclasses.replace(record, route=route)
         self._routes.resume(record)
+        self._drills.resume(record)
         self._census.restored(record.state.step)
         if reason := self._script.heap.assumptions.unverified:
             self._census.withhold(reason)
@@ -226,6 +228,7 @@ class CommitCoordinator:
             return
         self._check_lasting_problems()
         self._collectives.await_tasks()
+        self._drills.end_segment()
         self._files.end_segment()
         began_ns = time.monotonic_ns()
         generation = session.machine.generation
@@ -389,6 +392,7 @@ class CommitCoordinator:
         if self._captures:
             self._files.begin_segment()
             tasks.begin_segment()
+            self._drills.begin_segment()
         if self._faults.ordered:
             self._faults.note_block_time()
             self._faults.at("between")
@@ -490,7 +494,7 @@ class CommitCoordinator:
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
             session.checks.failed(RECORD_CHECK, list_reasons(others, MAX_LISTED), step)
             return None
-        return self._saver.with_identity(record)
+        return self._saver.with_identity(self._drills.with_history(record))
 
     def _follow_setup(self, point: CommitPoint, step: int) -> None:
         """The setup goes on after an empty update. Rank 0's warm-up writes its files again, but the others need them."""

@@ -1,5 +1,6 @@
-"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS check|caches COMMAND...`.
+"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS PURPOSE COMMAND...`.
 
+`PURPOSE` is "check", "caches", or the kind of long step segment to repeat.
 It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
 """
 
@@ -22,13 +23,13 @@ from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 
 
-def _install_hooks(rank: int, address: str, reporter: Reporter, *, caches_only: bool) -> None:
+def _install_hooks(rank: int, address: str, reporter: Reporter, purpose: str) -> None:
     from keepstep.transparent import hooks
 
     def start(backend: str | None) -> hooks.ScriptObserver:
         from keepstep.transparent.drill.runner import DrillRunner
 
-        return DrillRunner(backend, rank, address, reporter, caches_only=caches_only)
+        return DrillRunner(backend, rank, address, reporter, purpose)
 
     hooks.install(start)
 
@@ -77,9 +78,7 @@ def main() -> None:
     )
     rank_environment.await_final()
     sandbox.wake(rank)
-    bootstrap.after_torch_import(
-        functools.partial(_install_hooks, rank, address, reporter, caches_only=purpose == "caches")
-    )
+    bootstrap.after_torch_import(functools.partial(_install_hooks, rank, address, reporter, purpose))
     script_runner.run(command, on_end=functools.partial(_on_script_end, reporter))
 
 

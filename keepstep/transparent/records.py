@@ -89,12 +89,14 @@ class CommitRecord:
     Attributes:
         journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
         identity: The script's encoded identity, if the record may be saved after the rank has died.
+        segment_history: The rank's encoded `SegmentHistory`.
     """
 
     state: CommitState
     route: WarmupRoute
     journal: tuple[bytes, ...] = ()
     identity: bytes = b""
+    segment_history: str = ""
 
 
 class RecordCodec:
@@ -126,6 +128,7 @@ class RecordCodec:
             ],
             "held_files": pages.add(route.held_files),
             "sites": route.sites,
+            "segment_history": record.segment_history,
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             **({"identity": pages.add(record.identity)} if record.identity else {}),
@@ -208,7 +211,13 @@ class RecordCodec:
             },
         )
         identity = pages[contents["identity"]] if "identity" in contents else b""
-        return CommitRecord(_unpack_state(contents["state"], pages), route, self._journal(data, at), identity)
+        return CommitRecord(
+            _unpack_state(contents["state"], pages),
+            route,
+            self._journal(data, at),
+            identity,
+            contents.get("segment_history", ""),
+        )
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:
         pages = []

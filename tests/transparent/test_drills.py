@@ -75,6 +75,7 @@ NOT_DRILLED_HERE = {
     "lightning_sharded.py": "drilled in test_libraries.py",
     "long_log.py": "drilled in test_long_logs.py",
     "long_run.py": "drilled in test_long_runs.py",
+    "long_segments.py": "drilled in test_long_segments.py",
     "loses_protection.py": "unprotected on purpose",
     "marks.py": "a module",
     "own_checkpoints.py": "saves like own_files.py, for resumes",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Literal
 
 from keepstep.core.message import ExitReason, ResentEvent, WorkerEvent, message
@@ -206,7 +206,10 @@ DrillOutcome = Literal[
 
 @message("DrillFinished")
 class DrillFinished(ResentEvent):
-    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why."""
+    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why.
+
+    `segment_kinds` are those of the long step segments that it has repeated.
+    """
 
     worker: int
     drill: int
@@ -214,6 +217,31 @@ class DrillFinished(ResentEvent):
     outcome: DrillOutcome
     detail: str = ""
     step: int = 0
+    segment_kinds: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LongSegmentShare:
+    """The share of a rank's time that one kind of recurring long step segment takes. The latest ended at `step`."""
+
+    kind: int
+    share: float
+    step: int
+
+
+@message("LongSegmentsTimed")
+class LongSegmentsTimed(ResentEvent):
+    """A rank's recurring long step segments, as `core.long_segments` defines them. It replaces the rank's last report.
+
+    Attributes:
+        elapsed_s: The time of which `shares` are parts.
+        first_segment_s: The duration of the first segment, if it was long and may yet turn out to recur.
+    """
+
+    worker: int
+    elapsed_s: float = 0.0
+    shares: tuple[LongSegmentShare, ...] = ()
+    first_segment_s: float = 0.0
 
 
 @message("DrillStallCharged")

@@ -34,6 +34,7 @@ from keepstep.core.events import (
     LeaveAnnounced,
     LimitsNoticed,
     LinkMeasured,
+    LongSegmentsTimed,
     MigrationSourceReady,
     MigrationSourceStopped,
     MigrationTargetReady,
@@ -112,7 +113,12 @@ from keepstep.core.job.protection.self_checks import (
     self_check_failed,
     self_check_passed,
 )
-from keepstep.core.job.protection.verification import census_taken, drill_finished, drill_stall_charged
+from keepstep.core.job.protection.verification import (
+    census_taken,
+    drill_finished,
+    drill_stall_charged,
+    long_segments_timed,
+)
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.restore import rebuild
 from keepstep.core.job.restoring import awaits_replacement, restore_failed
@@ -264,6 +270,8 @@ class JobMachine:
                 inputs_compared(state, event, now_s)
             case DrillStallCharged():
                 drill_stall_charged(state, event, now_s)
+            case LongSegmentsTimed():
+                long_segments_timed(state, event)
             case DrillFinished():
                 drill_finished(state, event, now_s)
             case RestoreFailed():

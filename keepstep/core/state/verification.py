@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.drill_budget import JOB_SHARE, DrillBudget
+from keepstep.core.state.segment_coverage import SegmentCoverage, UndrilledSegments
 
 FIRST_RETRY_S = 5.0
+KIND_TRAITS = 3  # further traits only tell which ranks need the same cache entries
 # The results of a drill, as the ledger and `keepstep status` name them.
 PASSED, STEPS_DIFFER, STATE_DIFFERS, CANNOT_RESTORE = (
     "passed",
@@ -30,6 +32,7 @@ class RunningDrill:
     rank: int
     until_s: float
     caches_only: bool = False
+    segment_kind: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +100,7 @@ class Verification:
     cache_drill_key: object = None
     budget: DrillBudget = field(default_factory=DrillBudget)
     waits_for_budget: bool = False
+    segments: SegmentCoverage = field(default_factory=SegmentCoverage)
     notices: list[str] = field(default_factory=list)
     changed_inputs: dict[int, str] = field(default_factory=dict)
     announced_inputs: set[str] = field(default_factory=set)
@@ -118,6 +122,19 @@ class Verification:
             and rank not in self.not_drilled
             and rank not in self.partial
         ]
+
+    def first_rank_like(self, rank: int) -> int:
+        """Return the rank whose first drill stands for `rank`."""
+        traits = self.traits.get(rank, ())
+        for count in range(KIND_TRAITS, -1, -1):
+            for first_rank in self.first_ranks:
+                if self.traits.get(first_rank, ())[:count] == traits[:count]:
+                    return first_rank
+        return rank
+
+    def segment_target(self) -> UndrilledSegments | None:
+        """Return the long segments for the next drill, unless other results keep the job unverified anyway."""
+        return self.segments.target() if self.segments.undrilled and self.drill_result() == PASSED else None
 
     def why_unrestorable(self) -> str | None:
         """Return why a drill has turned protection off, or None."""
@@ -163,7 +180,7 @@ class Verification:
         if self.census(world_size) == "pending":
             return "no census has passed on every rank yet"
         if self.drill_result() == PASSED:
-            return None
+            return self.segments.why_unverified(BUDGET_WAIT if self.waits_for_budget else None)
         if not drills_on:
             return "drills are turned off (--drill-interval 0)"
         pending = self.pending_ranks() if self.drills_passed else []
@@ -244,9 +261,19 @@ class Verification:
                 self.budget.earlier_age_s = float(body["age_s"])
             case "kinds", _:
                 self.first_ranks = tuple(map(int, body["ranks"]))
+            case "long_segments", _:
+                undrilled = [UndrilledSegments(**fields) for fields in body["undrilled"]]
+                self.segments.undrilled = {self.first_rank_like(found.rank): found for found in undrilled}
+            case "first_segment", "pending":
+                self.segments.first_segments_s = {int(body["rank"]): float(body["duration_s"])}
+            case "first_segment", _:
+                self.segments.first_segments_s = {}
             case "drill", outcome:
                 result = body.get("result", PASSED if outcome == "passed" else STATE_DIFFERS)
                 self.record_drill(int(body["rank"]), str(result), str(body.get("detail", "")))
+                self.segments.record_pass(
+                    self.first_rank_like(int(body["rank"])), body.get("segment_kinds", ())
+                )
         if "node" in body:
             self.cached.setdefault(str(body["node"]), set()).add(int(body["rank"]))
         self.drills = max(self.drills, int(body.get("drill", 0)))

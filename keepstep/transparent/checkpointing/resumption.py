@@ -87,7 +87,8 @@ class Resumption:
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
-        self._record = CommitRecord(state, dataclasses.replace(record.route, files=stored.history))
+        route = dataclasses.replace(record.route, files=stored.history)
+        self._record = CommitRecord(state, route, segment_history=record.segment_history)
         self._first_heaps: dict[str, tuple[bytes, ...]] = {}
         self._old_settings = contextlib.ExitStack()
         self._new_directories: list[str] = []

@@ -1,6 +1,7 @@
 """A drill's case: everything that it takes from the rank, and how the rank's `StateServer` offers it.
 
-A drill begins with a note, `CHECK` or `CACHES`, that says how much memory it can use. Three offers follow. `NEEDS` says
+A drill begins with a note that says how much memory it can use. Its key is the drill's purpose: `CHECK`, `CACHES`, or
+the kind of long step segment to repeat. Three offers follow. `NEEDS` says
 how much memory the rank uses. `START` holds the tensors right after an update, or the rank's mirror if it has no
 replica. `SEGMENTS` holds the drill's plan, the snapshots, and the collectives of the next segments. What the plan's
 scope does not need is left out.
@@ -12,6 +13,7 @@ import json
 import mmap
 import ssl
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -33,13 +35,14 @@ from keepstep.worker.transfer import (
 )
 
 NEEDS, START, SEGMENTS = "drill/needs", "drill/start", "drill/segments"
-CHECK, CACHES = "drill/check", "drill/caches"
-OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
+CHECK, CACHES = "check", "caches"
+OFFER_TIMEOUT_S = 1800.0  # for one request
 COPY_TIMEOUT_S = 600.0
 # The rank's refusal if its two snapshots have different roots. That is common early on, and the drill asks again.
 ADOPTED_MEANWHILE = "the census adopted more state meanwhile"
 # It also asks again after this refusal, which it sees if it was slow to confirm a complete copy.
 GAVE_UP = "the rank had stopped waiting for the copy"
+MISSED = "no long step came before the recording had reached its limit"
 MAX_REQUESTS = 5
 _REFUSAL = "refusal"  # in place of the manifest's lineage
 
@@ -78,7 +81,9 @@ def pack_segments(
         [call.channel, call.op, call.inputs, [numbers[id(output)] for output in call.outputs]]
         for call in calls
     ]
-    index = json.dumps({"scope": plan.scope, "reason": plan.reason, "calls": rows}).encode()
+    index = json.dumps(
+        {"scope": plan.scope, "reason": plan.reason, "kinds": plan.segment_kinds, "calls": rows}
+    ).encode()
     # The server takes the address of writable buffers only.
     buffers = [memoryview(bytearray(part)) for part in (index, codec.encode(welcome))]
     buffers += [*records, *distinct.values()]
@@ -102,11 +107,11 @@ def pack_refusal(step: int, reason: str) -> tuple[TransferManifest, list[memoryv
 
 
 def download(
-    address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None, *, caches_only: bool = False
+    address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None, *, purpose: str = CHECK
 ) -> Case:
     """Fetch a fresh case from the rank. Raises NoCaseError, TransferError or RestoreError."""
     usable_bytes = room.room_bytes() + room.own_bytes(peak=False)
-    notify_source(address, token, CACHES if caches_only else CHECK, usable_bytes, tls=tls)
+    notify_source(address, token, purpose, usable_bytes, tls=tls)
     for requests_left in reversed(range(MAX_REQUESTS)):
         try:
             manifest, tensors = _fetch(address, token, START, tls)
@@ -115,7 +120,7 @@ def download(
         except (NoCaseError, TransferError) as error:
             # A rank stops waiting for a drill that makes no progress, and is more patient the next time.
             if not requests_left or (
-                isinstance(error, NoCaseError) and str(error) not in (ADOPTED_MEANWHILE, GAVE_UP)
+                isinstance(error, NoCaseError) and str(error) not in (ADOPTED_MEANWHILE, GAVE_UP, MISSED)
             ):
                 raise
             log(f"asking again: {error}")
@@ -128,7 +133,7 @@ def download(
         for channel, op, inputs, numbers in contents["calls"]
     ]
     return Case(
-        plan=DrillPlan(DrillScope(contents["scope"]), contents["reason"]),
+        plan=DrillPlan(DrillScope(contents["scope"]), contents["reason"], tuple(contents["kinds"])),
         welcome=codec.decode(welcome),
         first=records.decode(first),
         last=records.decode(last),
@@ -138,11 +143,23 @@ def download(
     )
 
 
+def _await_offer(address: str, token: str, key: str, tls: ssl.SSLContext | None) -> TransferManifest:
+    """Wait for an offer, which may be hours away if segments are long. The spare enforces the drill's deadline."""
+    while True:
+        asked_s = time.monotonic()
+        try:
+            return fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls)
+        except TransferError:
+            if time.monotonic() - asked_s < OFFER_TIMEOUT_S / 2:  # so it was no timeout
+                raise
+
+
 def _fetch(
     address: str, token: str, key: str, tls: ssl.SSLContext | None
 ) -> tuple[TransferManifest, list[memoryview]]:
     """Download an offer, if that leaves room for this process to grow as large as the rank."""
-    manifest, held = fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls), None
+    manifest = _await_offer(address, token, key, tls)
+    held = None
     size = mebibytes(manifest.state_bytes)
     try:
         if manifest.lineage == _REFUSAL:

@@ -161,6 +161,7 @@ class DrillLauncher:
                 outcome=outcome.result,
                 detail=outcome.detail,
                 step=outcome.step,
+                segment_kinds=outcome.segment_kinds,
             )
         )
 
@@ -198,6 +199,8 @@ def _of_exit(status: int | None) -> DrillReport:
 def _spawn(order: StartDrill, descriptor: int) -> _DrillProcess:
     original = launch.original()
     purpose = "caches" if order.caches_only else "check"
+    if order.segment_kind is not None:
+        purpose = str(order.segment_kind)
     arguments = [str(descriptor), str(order.rank), order.address, purpose, *original.command]
     command = [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:

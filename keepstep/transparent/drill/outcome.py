@@ -10,7 +10,7 @@ import re
 import signal
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import NoReturn
 
 from keepstep.core.events.verification import DrillOutcome
@@ -32,6 +32,7 @@ class DrillReport:
     result: DrillOutcome
     detail: str = ""
     step: int = 0
+    segment_kinds: tuple[int, ...] = ()
 
     def to_bytes(self) -> bytes:
         """Serialize the outcome."""
@@ -45,7 +46,8 @@ class DrillReport:
         """Parse the output of `to_bytes`. Returns None if it is incomplete."""
         try:
             # Two threads may have reported at once.
-            return cls(**json.JSONDecoder().raw_decode(data.decode())[0])
+            report = cls(**json.JSONDecoder().raw_decode(data.decode())[0])
+            return replace(report, segment_kinds=tuple(report.segment_kinds))
         except (ValueError, TypeError):
             return None
 

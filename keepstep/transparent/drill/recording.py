@@ -112,16 +112,18 @@ class CollectiveRecorder(Tap):
 
     Attributes:
         failure: Why the recording was abandoned, if it was.
+        extra_s: By how much the recorded segments would exceed two usual steps without a drill.
     """
 
     def __init__(self, limit_bytes: int, clock: StallClock, usual: UsualStep) -> None:
         self.calls: list[DrilledCollective] = []
         self.failure: str | None = None
         self.kept_bytes = 0
+        self.extra_s = 0.0
         self._limit_bytes = limit_bytes
         self._growth = GrowthCheck()
         self._clock = clock
-        self._usual = usual
+        self.usual = usual
         self._kept: dict[tuple[int, int, int], memoryview] = {}
         self._began_s = time.monotonic()
         self._earlier_stall_s = clock.spent_s
@@ -160,9 +162,9 @@ class CollectiveRecorder(Tap):
         torch.cuda.current_stream(device).synchronize()
         now_s = time.monotonic()
         self._gpu_wait_s += now_s - began_s
-        steps_done = min(SEGMENT_COUNT, len(self.calls) / max(1, self._usual.traffic.collectives))
+        steps_done = min(SEGMENT_COUNT, len(self.calls) / max(1, self.usual.traffic.collectives))
         copying_s = self._clock.spent_s - self._earlier_stall_s - self._counted_wait_s
-        behind_s = now_s - self._began_s - copying_s - steps_done * self._usual.duration_s
+        behind_s = now_s - self._began_s - copying_s - steps_done * self.usual.duration_s - self.extra_s
         counted_s = min(self._gpu_wait_s, max(0.0, behind_s))
         self._clock.add(counted_s - self._counted_wait_s)
         self._counted_wait_s = counted_s

@@ -86,9 +86,9 @@ class DrillRunner:
     """A `ScriptObserver` that repeats steps of `rank`, which serves them at `address`. It ends the process."""
 
     def __init__(
-        self, backend: str | None, rank: int, address: str, reporter: Reporter, *, caches_only: bool
+        self, backend: str | None, rank: int, address: str, reporter: Reporter, purpose: str
     ) -> None:
-        self._caches_only = caches_only
+        self._purpose = purpose
         self._rank, self._reporter = rank, reporter
         self._identity = identity = Identity.from_environment()
         self._tls = TlsFiles.from_environment()
@@ -128,7 +128,7 @@ class DrillRunner:
                     identity.token,
                     records,
                     None if tls is None else tls.client(),
-                    caches_only=self._caches_only,
+                    purpose=self._purpose,
                 )
         except (KeepstepError, OSError, MemoryError) as error:
             self._reporter.finish(DrillReport("skipped", f"no step of rank {self._rank} was copied: {error}"))
@@ -160,7 +160,7 @@ class DrillRunner:
                 self._warm_up.arrive(point)
                 if self._warm_up.obstacles(self._case.first.state):
                     return self._warm_up.continue_towards(point, self._case.first)
-                if self._caches_only:
+                if self._purpose == case.CACHES:
                     return self._begin_cache_steps(point)
                 if self._case.plan.scope is DrillScope.WARM_UP:
                     self._finish("warmed_up", self._case.plan.reason or "")
@@ -341,7 +341,9 @@ class DrillRunner:
                 f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",
             )
         log(f"{result}: {detail}" if detail else result)
-        self._reporter.finish(DrillReport(result, detail, self._case.first.state.step))
+        self._reporter.finish(
+            DrillReport(result, detail, self._case.first.state.step, self._case.plan.segment_kinds)
+        )
 
     @contextlib.contextmanager
     def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:

@@ -10,15 +10,17 @@ import threading
 import time
 import traceback
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from keepstep.core import drill_budget
 from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
 from keepstep.core.events import DrillStallCharged
+from keepstep.core.long_segments import SegmentHistory, are_alike, least_duration_s
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.prediction import SEGMENT_COUNT, RecentSteps, ResultSampler
 from keepstep.transparent.drill.recording import CollectiveRecorder, DrilledCollective
+from keepstep.transparent.drill.segment_timer import SegmentTimer
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
@@ -85,6 +87,7 @@ class _Drill:
     Attributes:
         usable_bytes: The host memory to which its process can grow.
         fixed_plan: Its plan, if that needs no tensors and so no prediction.
+        segment_kind: The kind of long segment that it is to repeat, if any.
         distinct_bytes: The estimate of a `ResultSampler`, if one has run.
         recording_limit_bytes: The memory that its latest plan has left for a recording.
         counted_s: The part of its stall that the worker's total includes.
@@ -92,6 +95,7 @@ class _Drill:
 
     usable_bytes: int
     fixed_plan: DrillPlan | None
+    segment_kind: int | None = None
     clock: StallClock = field(default_factory=StallClock)
     distinct_bytes: int | None = None
     recording_limit_bytes: int = 0
@@ -100,13 +104,22 @@ class _Drill:
 
 @dataclass(slots=True, kw_only=True)
 class _TappedSteps:
-    """The steps after `first`, whose collectives are sampled or recorded."""
+    """The steps after `first`, whose collectives are sampled or recorded.
+
+    Attributes:
+        last_step: The commit point at which they end.
+        awaited_kind: The kind of long segment for which the recording goes on, until it has one.
+        segment_kinds: Those of the long segments so far.
+    """
 
     drill: _Drill
     first: CommitRecord
     tap: ResultSampler | CollectiveRecorder
     generation: int
     adoptions: int
+    last_step: int
+    awaited_kind: int | None = None
+    segment_kinds: set[int] = field(default_factory=set)
 
 
 class DrillSource:
@@ -120,6 +133,10 @@ class DrillSource:
         self._tapped: _TappedSteps | None = None
         self._packer: threading.Thread | None = None
         self._recent_steps = RecentSteps()
+        self.timer = SegmentTimer(session)
+        self._history = SegmentHistory()
+        self._stall_before_segment_s = 0.0
+        self._misses = 0  # recordings that have ended without their long segment
         self._copied = threading.Event()
         self._complete = False
         self._is_start_offered = False
@@ -153,6 +170,35 @@ class DrillSource:
                 self._traits = (f"rank {self._rank}",)
         return self._traits
 
+    def resume(self, record: CommitRecord) -> None:
+        """Continue the segment history of the worker that has stored `record`."""
+        self._history = SegmentHistory.decode(record.segment_history)
+
+    def with_history(self, record: CommitRecord) -> CommitRecord:
+        """Return `record` with what `resume` needs."""
+        return replace(record, segment_history=self._history.encode())
+
+    def begin_segment(self) -> None:
+        """Call when the script gets control, after Keepstep's own pauses."""
+        if self._tapped is not None:
+            self._stall_before_segment_s = self._tapped.drill.clock.spent_s
+        self.timer.begin()
+
+    def end_segment(self) -> None:
+        """Call at a commit point, before its capture."""
+        tapped = self._tapped
+        step = self._session.machine.step_count
+        if self._script.collectives.saves.any_retained:  # a drill cannot repeat a save
+            self.timer.mark_atypical()
+        stalled_s = 0.0 if tapped is None else tapped.drill.clock.spent_s - self._stall_before_segment_s
+        segment = self.timer.end(step, stalled_s)
+        kind = None if segment is None else self._history.add(segment)
+        if tapped is not None and kind is not None:
+            tapped.segment_kinds.add(kind)
+            if tapped.awaited_kind is not None and are_alike(kind, tapped.awaited_kind):
+                tapped.awaited_kind = None
+                tapped.last_step = step + SEGMENT_COUNT - 1
+
     def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
@@ -160,6 +206,8 @@ class DrillSource:
         if self._server is None:
             return
         try:
+            if (report := self._history.take_report(self._session.worker)) is not None:
+                self._session.link.send(report)
             if record is not None:
                 self._constants.publish(record)
             self._yield_memory(self._server, 0 if record is None else record.state.step)
@@ -189,6 +237,8 @@ class DrillSource:
         drill = self._drill
         if drill is None or self._is_start_offered or (self._packer is not None and self._packer.is_alive()):
             return
+        if (expected := self._expected_steps(drill)) is not None and record.state.step + 1 not in expected:
+            return
         segment = self._session.segment
         phase = segment.phase
         segment.enter(Phase.WAITING)
@@ -200,6 +250,12 @@ class DrillSource:
         finally:
             segment.enter(phase)
         self._settle(drill)
+
+    def _expected_steps(self, drill: _Drill) -> range | None:
+        """Return when the drill's long segment is due, or None if any steps will do."""
+        if drill.segment_kind is None:
+            return None
+        return self._history.expected_steps(drill.segment_kind, self._misses)
 
     # ---- the cost -------------------------------------------------------------------------------
 
@@ -351,13 +407,21 @@ class DrillSource:
             tap=tap,
             generation=self._session.generation_number,
             adoptions=len(self._script.heap.adopted),
+            last_step=record.state.step + SEGMENT_COUNT,
         )
+        if isinstance(tap, CollectiveRecorder) and (expected := self._expected_steps(drill)):
+            assert drill.segment_kind is not None
+            self._tapped.awaited_kind = drill.segment_kind
+            self._tapped.last_step = expected.stop
+            tap.extra_s = 2 * least_duration_s(drill.segment_kind)
         self._script.collectives.tap = tap
 
     def _continue_tapping(self, server: StateServer, tapped: _TappedSteps) -> None:
         record, first, tap = self._record, tapped.first, tapped.tap
         rejection = self._why_unusable(tapped)
-        if rejection is None and record is not None and record.state.step < first.state.step + SEGMENT_COUNT:
+        if rejection is None and record is not None and self._goes_on(tapped, record.state.step):
+            if isinstance(tap, CollectiveRecorder) and tapped.awaited_kind is not None:
+                tap.extra_s += tap.usual.duration_s
             return
         self._tapped = self._script.collectives.tap = None
         if isinstance(tap, ResultSampler):
@@ -367,10 +431,26 @@ class DrillSource:
             self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, rejection))
         elif tap.failure is not None:
             self._start_packing(server, self._fall_back(DrillScope.RESTORE, tap.failure), first, first, [])
+        elif tapped.awaited_kind is not None:
+            self._misses += 1
+            tap.abandon(case.MISSED)
+            self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, case.MISSED))
         else:
             assert record is not None
             self._overrun = None
-            self._start_packing(server, DrillPlan(DrillScope.STEPS), first, record, tap.calls)
+            plan = DrillPlan(DrillScope.STEPS, segment_kinds=tuple(sorted(tapped.segment_kinds)))
+            self._start_packing(server, plan, first, record, tap.calls)
+
+    def _goes_on(self, tapped: _TappedSteps, step: int) -> bool:
+        """Return whether to tap another segment. The wait for a long one leaves half of each limit to that one."""
+        drill = tapped.drill
+        tap = tapped.tap
+        if tapped.awaited_kind is not None and isinstance(tap, CollectiveRecorder):
+            has_time = drill.clock.spent_s < drill_budget.STOP_AT_S / 2
+            has_room = tap.kept_bytes <= drill.recording_limit_bytes / 2
+            if tap.failure is not None or not (has_time and has_room):
+                return False
+        return step < tapped.last_step
 
     def _why_unusable(self, tapped: _TappedSteps) -> str | None:
         """Return why no drill can repeat the steps up to this commit point, or None if one can."""
@@ -482,4 +562,8 @@ class DrillSource:
             self._copied.set()
         else:
             fixed_plan = DrillPlan(DrillScope.WARM_UP) if key == case.CACHES else None
-            self._drill = _Drill(usable_bytes=held or 0, fixed_plan=fixed_plan)
+            self._drill = _Drill(
+                usable_bytes=held or 0,
+                fixed_plan=fixed_plan,
+                segment_kind=int(key) if key.isdecimal() else None,
+            )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import gc
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -36,6 +37,7 @@ class _Created:
     def __init__(self) -> None:
         self.keys: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self.count = 0
+        self.last_s = 0.0
 
     def key(self, optimizer: Optimizer) -> int:
         if optimizer not in self.keys:
@@ -57,12 +59,18 @@ def track_optimizers() -> None:
     def __init__(self: Optimizer, *args: Any, **kwargs: Any) -> None:  # noqa: N807
         original(self, *args, **kwargs)
         _created.key(self)
+        _created.last_s = time.monotonic()
 
     torch_patches.assign(Optimizer, "__init__", __init__)
 
 
 def key_of(optimizer: Optimizer) -> int:
     return _created.key(optimizer)
+
+
+def last_created_s() -> float:
+    """Return the monotonic time at which the latest optimizer was created."""
+    return _created.last_s
 
 
 def tracked_optimizers() -> list[Optimizer]:

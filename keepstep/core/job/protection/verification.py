@@ -4,6 +4,7 @@ A snapshot cannot be known to be complete. A recovery is labelled bit-exact only
 rank and a drill has passed for each kind of rank, and is otherwise unverified. A drill that cannot restore its rank
 turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
 A rank whose drill was stopped before it contacted a service is not drilled again, and leaves the job unverified.
+Recurring long step segments withdraw the verification until a drill that is aimed at them has passed.
 
 A drill also fills the download and compiler caches of its node, so every node with a spare gets its own drills.
 Every drill waits for room in the budget of `core.drill_budget`. One that repeats no steps never verifies the job.
@@ -12,19 +13,22 @@ Every drill waits for room in the budget of `core.drill_budget`. One that repeat
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.drill_budget import CACHE_DRILL_STALL_S, MAX_STALL_S, PERIODIC_PART
-from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged
+from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged, LongSegmentsTimed
 from keepstep.core.job.protection.self_checks import protection, unprotected_members
+from keepstep.core.long_segments import RELEASED_SHARE, least_duration_s
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.verification import (
     BUDGET_WAIT,
     CANNOT_RESTORE,
     FIRST_RETRY_S,
+    KIND_TRAITS,
     PASSED,
     RESTORE_ONLY,
     STATE_DIFFERS,
@@ -37,7 +41,7 @@ from keepstep.core.state.verification import (
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
 MAX_KINDS = 16  # the first drills run back to back
-KIND_TRAITS = 3  # further traits only tell which ranks need the same cache entries
+MAX_SEGMENT_KIND = 64  # such a segment would take years
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
     "passed": PASSED,
@@ -56,6 +60,7 @@ class _NextDrill:
     spare: int
     rank: int
     caches_only: bool = False
+    segment_kind: int | None = None
 
 
 def census_taken(state: JobState, event: CensusTaken) -> None:
@@ -117,6 +122,7 @@ def _choose_first_ranks(state: JobState) -> None:
             break
     found.first_ranks = tuple(sorted(kinds.values()))
     _note(state, "kinds", "chosen", ranks=list(found.first_ranks))
+    _review_segments(state, found.segments.reports)
     if (layouts := len({traits[:KIND_TRAITS] for traits in found.traits.values()})) > len(kinds):
         state.log(
             f"the ranks have {layouts} different state layouts, which is more than the limit of {MAX_KINDS} first "
@@ -131,6 +137,56 @@ def _choose_first_ranks(state: JobState) -> None:
         )
 
 
+def long_segments_timed(state: JobState, event: LongSegmentsTimed) -> None:
+    """Record a rank's long segments. All ranks may report the same, so only what that changes is persisted."""
+    rank = state.rank_of(event.worker)
+    is_valid = all(0 <= found.kind <= MAX_SEGMENT_KIND for found in event.shares)
+    if rank is None or not (state.is_member(event.worker) and state.transparent and is_valid):
+        return
+    segments = state.verification.segments
+    was_unverified = bool(state.why_unverified())
+    segments.reports[rank] = event
+    _review_segments(state, [rank])
+    if event.first_segment_s:
+        if not segments.first_segments_s:
+            _note(state, "first_segment", "pending", rank=rank, duration_s=event.first_segment_s)
+        segments.first_segments_s[rank] = event.first_segment_s
+    elif segments.first_segments_s.pop(rank, None) and not segments.first_segments_s:
+        _note(state, "first_segment", "passed")
+    if was_unverified and not state.why_unverified():
+        state.log("no long steps are left that need a drill; recoveries are verified")
+
+
+def _review_segments(state: JobState, ranks: Iterable[int]) -> None:
+    """Decide whether the long segments of these ranks need a drill."""
+    found = state.verification
+    if not found.first_ranks:
+        return
+    segments = found.segments
+    before = dict(segments.undrilled)
+    was_verified = not state.why_unverified()
+    for rank in ranks:
+        segments.review(rank, found.first_rank_like(rank), found.budget.spent_s)
+    if before.keys() - segments.undrilled.keys():  # another rank of that kind may still have them
+        for rank in segments.reports:
+            segments.review(rank, found.first_rank_like(rank), found.budget.spent_s)
+    if segments.undrilled == before:
+        return
+    undrilled = list(segments.undrilled.values())
+    outcome = "pending" if undrilled else "passed"
+    _note(state, "long_segments", outcome, undrilled=list(map(asdict, undrilled)))
+    if not before:
+        _doubt_open_incident(state)
+        earlier = (
+            ". An earlier label of bit_exact does not cover them"
+            if was_verified and state.incident_count
+            else ""
+        )
+        state.log(
+            f"recoveries are unverified until a drill has repeated one of {undrilled[0].describe()}{earlier}"
+        )
+
+
 def drill_stall_charged(state: JobState, event: DrillStallCharged, now_s: float) -> None:
     """Charge the budget. The rank reports this, because a drill that fails may report nothing."""
     budget = state.verification.budget
@@ -141,6 +197,7 @@ def drill_stall_charged(state: JobState, event: DrillStallCharged, now_s: float)
         _note(
             state, "stall", "charged", worker=event.worker, total_s=event.total_s, age_s=budget.age_s(now_s)
         )
+        _review_segments(state, state.verification.segments.reports)
 
 
 def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
@@ -169,7 +226,7 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     elif result is not None:
         found.storage_failed_s.clear()
     if result is None:
-        if detail != found.drill_skipped:
+        if detail not in (found.drill_skipped, found.segments.skipped):
             text = f"the drill of rank {event.rank} had no result and will be repeated: {detail}"
             state.log(text, "warning")
         _retry_later(state, detail, now_s)
@@ -182,6 +239,16 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         _record_result(state, event, result, detail)
     if not awaited:
         return
+    if running is not None and running.segment_kind is not None and result != CANNOT_RESTORE:
+        _segment_drill_finished(
+            state, running, detail, now_s, is_too_costly=result in (RESTORE_ONLY, WARM_UP_ONLY)
+        )
+    else:
+        _schedule_next(state, result, now_s)
+
+
+def _schedule_next(state: JobState, result: str, now_s: float) -> None:
+    found = state.verification
     found.running, found.drill_skipped = None, ""
     if found.pending_ranks():
         found.next_drill_s, found.retry_s = now_s, FIRST_RETRY_S
@@ -191,6 +258,24 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     else:
         found.retry_s = FIRST_RETRY_S
         found.next_drill_s = now_s + (0.0 if found.unrestorable else state.config.drill_interval_s)
+
+
+def _segment_drill_finished(
+    state: JobState, drill: RunningDrill, detail: str, now_s: float, *, is_too_costly: bool = False
+) -> None:
+    """End a drill that was aimed at a long segment. These have their own pauses, so that periodic drills go on."""
+    found = state.verification
+    segments = found.segments
+    found.running = None
+    assert drill.segment_kind is not None
+    if not segments.undrilled or segments.is_repeated(found.first_rank_like(drill.rank), drill.segment_kind):
+        segments.attempts = 0
+        segments.skipped = ""
+        return
+    pause_s = math.inf if is_too_costly else FIRST_RETRY_S * 2 ** min(segments.attempts, 20)
+    segments.next_drill_s = now_s + min(pause_s, max(state.config.drill_interval_s, FIRST_RETRY_S))
+    segments.attempts += 1
+    segments.skipped = detail
 
 
 def _cache_drill_finished(state: JobState, event: DrillFinished, detail: str, now_s: float) -> None:
@@ -263,10 +348,15 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
         CANNOT_RESTORE: f"a drill cannot restore rank {rank}: {detail}",
     }[result]
     found.record_drill(rank, result, text)
-    facts = {"drill": event.drill, "rank": rank, "step": step, "result": result}
+    facts: dict[str, Any] = {"drill": event.drill, "rank": rank, "step": step, "result": result}
     facts |= _record_caches(state, event.worker, rank)
     if result == PASSED:
+        if event.segment_kinds:
+            text += ", and a long step after it"
+            facts["segment_kinds"] = list(event.segment_kinds)
         _note(state, "drill", "passed", **facts)
+        found.segments.record_pass(found.first_rank_like(rank), event.segment_kinds)
+        _review_segments(state, found.segments.reports)
         state.log(
             text + ("; recoveries are verified" if was_unverified and not state.why_unverified() else "")
         )
@@ -299,7 +389,7 @@ def advance_drills(state: JobState, now_s: float) -> None:
         if state.members.workers[running.worker].stage is not WorkerStage.IDLE:
             _retry_later(state, "its spare was lost or given a rank", now_s)
         elif now_s >= running.until_s:
-            why = f"it did not finish within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
+            why = f"it did not finish within {_timeout_s(state, running.segment_kind):.0f} s (--timeouts setup=DURATION)"
             state.log(
                 f"the drill of rank {running.rank} had no result and will be repeated: {why}", "warning"
             )
@@ -311,7 +401,8 @@ def advance_drills(state: JobState, now_s: float) -> None:
     if found.next_drill_s is None:
         is_due = _is_urgent(state) or not (found.restored or found.partial)
         found.next_drill_s = now_s + (0.0 if is_due else state.config.drill_interval_s)
-    wait_s = found.budget.affordable_at_s(MAX_STALL_S) - now_s if _is_urgent(state) else 0.0
+    is_needed = _is_urgent(state) or found.segment_target() is not None
+    wait_s = found.budget.affordable_at_s(MAX_STALL_S) - now_s if is_needed else 0.0
     if wait_s > 0 and not found.waits_for_budget:
         spent = f"drills have stalled the job for {found.budget.spent_s:.0f} s"
         state.log(f"{spent}; {BUDGET_WAIT}. It can start in {wait_s / 3600:.1f} h")
@@ -320,9 +411,18 @@ def advance_drills(state: JobState, now_s: float) -> None:
         _start_drill(state, due[0], now_s)
 
 
+def _timeout_s(state: JobState, segment_kind: int | None) -> float:
+    """Return a drill's time limit. It may wait a whole period for a long segment, and need another to repeat it."""
+    if segment_kind is None:
+        return state.config.setup_timeout_s
+    longest_period_s = 2 * least_duration_s(segment_kind) / RELEASED_SHARE
+    return state.config.setup_timeout_s + 2 * longest_period_s
+
+
 def _start_drill(state: JobState, drill: _NextDrill, now_s: float) -> None:
     assert state.newest is not None
-    found, timeout_s = state.verification, state.config.setup_timeout_s
+    found = state.verification
+    timeout_s = _timeout_s(state, drill.segment_kind)
     if drill.caches_only:
         place = (state.members.workers[drill.spare].node, drill.rank)
         found.cache_attempts[place] = found.cache_attempts.get(place, 0) + 1
@@ -332,6 +432,7 @@ def _start_drill(state: JobState, drill: _NextDrill, now_s: float) -> None:
         worker=drill.spare,
         rank=drill.rank,
         until_s=now_s + timeout_s,
+        segment_kind=drill.segment_kind,
         caches_only=drill.caches_only,
     )
     address = found.addresses[state.newest.ranks[drill.rank]]
@@ -342,6 +443,7 @@ def _start_drill(state: JobState, drill: _NextDrill, now_s: float) -> None:
             rank=drill.rank,
             address=address,
             timeout_s=timeout_s,
+            segment_kind=drill.segment_kind,
             caches_only=drill.caches_only,
         )
     )
@@ -365,16 +467,19 @@ def _is_urgent(state: JobState) -> bool:
 
 
 def _next_drills(state: JobState) -> list[_NextDrill]:
-    """Return the next drill that fills caches and the next that checks a rank, if any. Needs `_may_drill`."""
+    """Return the next drills that fill caches, repeat a long segment and check a rank, if any. Needs `_may_drill`."""
     found, is_urgent = state.verification, _is_urgent(state)
-    assert found.next_drill_s is not None
+    assert found.next_drill_s is not None and state.newest is not None
     drills = []
     if (not is_urgent or found.waits_for_budget) and (cache_drill := _cache_drill(state)) is not None:
         spare, uncached_rank = cache_drill
         due_s = max(found.next_cache_drill_s, found.budget.affordable_at_s(CACHE_DRILL_STALL_S))
         drills.append(_NextDrill(due_s=due_s, spare=spare, rank=uncached_rank, caches_only=True))
+    spare = state.spares()[-1].number  # the last one that a recovery would take
+    if (target := found.segment_target()) and found.addresses.get(state.newest.ranks[target.rank]):
+        due_s = max(found.segments.next_drill_s, found.budget.affordable_at_s(MAX_STALL_S))
+        drills.append(_NextDrill(due_s=due_s, spare=spare, rank=target.rank, segment_kind=target.kind))
     if (is_urgent or not found.state_differs) and (rank := _next_rank(state)) is not None:
-        spare = state.spares()[-1].number  # the last one that a recovery would take
         affordable_s = found.budget.affordable_at_s(MAX_STALL_S, 1.0 if is_urgent else PERIODIC_PART)
         drills.append(_NextDrill(due_s=max(found.next_drill_s, affordable_s), spare=spare, rank=rank))
     return drills
@@ -452,6 +557,9 @@ def _retry_later(state: JobState, why: str, now_s: float) -> None:
         attempts = found.cache_attempts[state.members.workers[running.worker].node, running.rank]
         found.running = None
         found.next_cache_drill_s = now_s + FIRST_RETRY_S * attempts
+        return
+    if running is not None and running.segment_kind is not None:
+        _segment_drill_finished(state, running, why, now_s)
         return
     found.running, found.drill_skipped, found.next_drill_s = None, why, now_s + found.retry_s
     found.retry_s = min(2 * found.retry_s, max(state.config.drill_interval_s, FIRST_RETRY_S))

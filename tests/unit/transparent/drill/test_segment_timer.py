@@ -1,0 +1,117 @@
+"""Only the script's own time makes a segment long, and a recording goes on until it has the segment."""
+
+import gc
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from keepstep.transparent.collectives.tap import Traffic
+from keepstep.transparent.drill import case, segment_timer, source
+from keepstep.transparent.drill.recording import CollectiveRecorder
+
+
+class Rank:
+    """A `DrillSource` on a clock that only the test advances."""
+
+    def __init__(self, monkeypatch):
+        self.now_s = 1000.0
+        self.queued_s = 0
+        clock = Mock(monotonic=lambda: self.now_s, monotonic_ns=lambda: int(self.now_s * 1e9))
+        monkeypatch.setattr(segment_timer, "time", clock)
+        files = Mock(spec=os, pread=lambda *_: b"1 %d 1" % (self.queued_s * 10**9))
+        monkeypatch.setattr(segment_timer, "os", files)
+        monkeypatch.setattr(segment_timer.optimizers, "last_created_s", lambda: self.now_s - 0.1)
+        self.waits = Mock(spent_ns=0, handed_ns=0)
+        groups = Mock(waits=self.waits, collectives=0)
+        self.session = Mock(generation_number=0, groups=groups, machine=Mock(step_count=0))
+        collectives = Mock(saves=Mock(any_retained=False), take_traffic=Traffic)
+        self.source = source.DrillSource(
+            self.session, Mock(collectives=collectives, heap=Mock(adopted=())), 0
+        )
+
+    def timed(self, step, during=lambda: None):
+        self.source.timer.begin()
+        self.now_s += 10
+        during()
+        return self.source.timer.end(step, 0.0)
+
+    def run(self, durations_s):
+        for duration_s in durations_s:
+            self.source.begin_segment()
+            self.now_s += duration_s
+            self.source.end_segment()
+            self.source.committed(Mock(state=Mock(step=self.session.machine.step_count)))
+            self.source.updated(covered=False)
+            self.session.machine.step_count += 1
+
+
+@pytest.fixture
+def rank(monkeypatch):
+    gc.disable()
+    yield Rank(monkeypatch)
+    gc.enable()
+
+
+def test_the_first_segment_begins_with_the_optimizer(rank):
+    assert rank.timed(0).own_s == pytest.approx(0.1)
+
+
+def test_waits_for_ranks_and_for_a_core_are_not_own_time(rank):
+    def wait():
+        rank.waits.spent_ns += 2 * 10**9
+        rank.waits.handed_ns = int((rank.now_s - 3) * 1e9)
+        rank.queued_s += 4
+
+    rank.timed(0)
+    assert rank.timed(1, wait).own_s == pytest.approx(1)
+
+
+def test_a_full_collection_is_not_own_time(rank, monkeypatch):
+    totals = {"collections": 0}
+    monkeypatch.setattr(segment_timer, "gc", Mock(get_stats=lambda: [totals]))
+    rank.timed(0)
+    assert rank.timed(1, lambda: totals.update(collections=1)).own_s < rank.timed(2).own_s
+
+
+def test_a_segment_that_compiles_is_atypical(rank, monkeypatch):
+    assert not rank.timed(
+        0, lambda: monkeypatch.setattr(segment_timer, "count_compilations", lambda: -1)
+    ).is_typical
+
+
+def test_the_segments_of_a_recovery_are_not_timed(rank):
+    rank.timed(0)
+    rank.session.generation_number = 1
+    assert [rank.timed(step) is None for step in (1, 2, 3)] == [True, True, False]
+
+
+@pytest.fixture
+def aimed(rank, monkeypatch):
+    """A rank with rollouts in steps 4 and 9, for whose next one a drill waits."""
+    rank.run([0.1, 0.1, 0.1, 0.1, 10] * 2)
+    drills = rank.source
+    (rollouts,) = drills._history.take_report(0).shares
+    monkeypatch.setattr(source, "is_mirrored", lambda tensors: False)
+    drills._server = Mock()
+    drills._constants = Mock()
+    drills._start_packing = Mock()
+    drills._serve_tensors = Mock(return_value=source.DrillPlan(source.DrillScope.STEPS))
+    drills._on_note(str(rollouts.kind), 0)
+    return rank
+
+
+def test_a_recording_lasts_from_the_predicted_step_until_after_a_late_rollout(aimed):
+    aimed.run([0.1] * 7 + [10, 0.1])
+    _, plan, first, last, _ = aimed.source._start_packing.call_args.args
+    assert (first.state.step, last.state.step) == (13, 18) and plan.segment_kinds
+    aimed.source._serve_tensors.assert_called_once()
+
+
+def test_a_recording_that_grows_too_large_before_the_rollout_is_dropped(aimed):
+    aimed.run([0.1] * 4)
+    recorder = aimed.source._tapped.tap
+    assert isinstance(recorder, CollectiveRecorder)
+    recorder.kept_bytes = 1
+    aimed.run([0.1] * 3)
+    assert recorder.failure == case.MISSED and not aimed.source._start_packing.called
