@@ -191,7 +191,7 @@ class Builder:
         )
         self._for_each([key for key in order if last[key] is not None], lambda key, _: last[key]())
         for pool in changed_pools.union(self._views.move_pooled_views(self.value)):
-            self._memory.forget_pool(pool)
+            self._memory.pools.forget(pool)
             pool.guard_again()
         return self.built[self.image.header.root]
 
@@ -200,7 +200,9 @@ class Builder:
         used = set(map(id, self.built.values()))
         with_callback = {id(info.weakref()) for info in list(weakref.finalize._registry.values())}  # type: ignore[attr-defined]
         for key, obj in self._own.items():
-            if key not in used and (key in with_callback or _has_finalizer(type(obj))):
+            if key not in used and (
+                key in with_callback or self._views.may_be_viewed(key) or _has_finalizer(type(obj))
+            ):
                 cpython.leak(obj)
 
     def value(self, child: Any) -> Any:
@@ -259,7 +261,7 @@ class Builder:
         view = self._views.view_for(key, existing, self.value)
         if view is None:
             return KINDS[node.kind].create(
-                node, existing if self._views.is_reusable(existing) else None, self
+                node, existing if self._views.is_reusable(key, existing) else None, self
             )
         # The kind for arrays only reuses one that owns its memory.
         return view if node.kind == "array" else KINDS[node.kind].create(node, view, self)

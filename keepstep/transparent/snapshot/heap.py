@@ -327,7 +327,7 @@ class Heap:
             (memory_map.stored(),),
             shared_parts.links(),
         )
-        data_pages = chain(capture.memory.pages, shared_parts.pages(), *walker.data_pages.values())
+        data_pages = chain(capture.memory.pools.pages(), shared_parts.pages(), *walker.data_pages.values())
         data = {id(page): page for page in data_pages}
         self._pages, self._image = (
             (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values(), self._origins),

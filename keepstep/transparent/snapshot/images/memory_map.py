@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 
 class OwnedBlock(NamedTuple):
-    """Memory that is restored with the node `key`. `number` counts that node's blocks, or a pool's items."""
+    """Memory that is restored with the node `key`. `number` counts its blocks, or is a position in a pool."""
 
     start: int
     end: int
@@ -34,28 +34,55 @@ class MappedView(NamedTuple):
     is_from_setup: bool = False
 
 
+class PoolPage(NamedTuple):
+    """A data page that lists the views or the blocks of a pool. All are between the two addresses."""
+
+    start: int
+    end: int
+    digest: bytes
+
+
 class MemoryMap(NamedTuple):
-    """The views of a snapshot and their owners. `pools` has the digest of the page that lists each pool's views."""
+    """The views of a snapshot and their owners.
+
+    Attributes:
+        pooled_views: The views among a pool's items, by its key.
+        pooled_blocks: Likewise, the items that those view.
+        copies: The keys of storages that view constant memory, and must not be restored in place.
+    """
 
     blocks: list[OwnedBlock]
     views: list[MappedView]
-    pools: dict[int, bytes]
+    pooled_blocks: dict[int, PoolPage]
+    pooled_views: dict[int, PoolPage]
+    copies: list[int]
 
     @classmethod
     def from_stored(cls, stored: Any) -> MemoryMap:
-        blocks, views, pools = stored
-        return cls(list(map(OwnedBlock._make, blocks)), list(map(MappedView._make, views)), pools)
+        plain = cls(*stored)
+        return plain._converted(OwnedBlock._make, MappedView._make, PoolPage._make)
 
     def stored(self) -> tuple[Any, ...]:
         """Return the map as plain values."""
-        return list(map(tuple, self.blocks)), list(map(tuple, self.views)), self.pools
+        return tuple(self._converted(tuple, tuple, tuple))
+
+    def _converted(self, make_block: Any, make_view: Any, make_page: Any) -> MemoryMap:
+        return MemoryMap(
+            list(map(make_block, self.blocks)),
+            list(map(make_view, self.views)),
+            {key: make_page(page) for key, page in self.pooled_blocks.items()},
+            {key: make_page(page) for key, page in self.pooled_views.items()},
+            self.copies,
+        )
 
     def translated(self, owners: Mapping[int, int], viewers: Mapping[int, int]) -> MemoryMap:
         """Return the map with other keys, and without the nodes that get none."""
         return MemoryMap(
             [block._replace(key=owners[block.key]) for block in self.blocks if block.key in owners],
             [view._replace(key=viewers[view.key]) for view in self.views if view.key in viewers],
-            {viewers[key]: digest for key, digest in self.pools.items() if key in viewers},
+            {viewers[key]: page for key, page in self.pooled_blocks.items() if key in viewers},
+            {viewers[key]: page for key, page in self.pooled_views.items() if key in viewers},
+            [viewers[key] for key in self.copies if key in viewers],
         )
 
 

@@ -81,7 +81,8 @@ class Arrays(ObjectKind):
     """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
 
     Its form is "view" (of an array), "tensor" or "buffer" (a view of one), "file", "objects", "pooled" (many
-    objects), "bytes" or "stored" (by the `StorageStore`).
+    objects), "bytes" or "stored" (by the `StorageStore`). If one of the last two views another object's memory, the
+    `MemorySurvey` finds that object or reports the array.
     """
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:

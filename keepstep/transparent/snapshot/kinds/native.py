@@ -258,6 +258,7 @@ class Reduced(ObjectKind):
         name = type_name(type(obj))
         if type(obj) in _DESCRIPTORS:
             return reduced(name, type(obj), *_reduce(obj)[1])._replace(validity=Validity.REFERENTS)
+        capture.memory.pickled.append(obj)
         if capture.bulk.holds(obj) or id(obj) in capture.bulk.exact:
             return _sealed(obj, capture)
         owning_global = owning_global_of(obj)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import array
-import contextlib
 import ctypes
 import enum
 import functools
@@ -72,6 +71,17 @@ def buffer_type(cls: type) -> BufferType:
     return next(member for member in BufferType if not names.isdisjoint(member.value))
 
 
+@per_class
+def may_export_memory(cls: type) -> bool:
+    """Return whether a pickled class is a third party's, and so may have made views that do not lead back to it."""
+    package = type_name(cls).partition(".")[0]
+    return (
+        package not in sys.stdlib_module_names
+        and package not in ("numpy", "torch", "PIL")
+        and not hasattr(cls, "__members__")
+    )
+
+
 class _StorageFields(ctypes.Structure):
     """The start of `c10::StorageImpl`."""
 
@@ -81,45 +91,65 @@ class _StorageFields(ctypes.Structure):
 class _DeleterContext(ctypes.Structure):
     """`c10::InefficientStdFunctionContext`, with a function that has captured one pointer."""
 
-    _fields_ = tuple((name, ctypes.c_size_t) for name in ("data", "captured", "unused", "manager"))
+    _fields_ = tuple((name, ctypes.c_size_t) for name in ("data", "captured", "unused", "manager", "invoker"))
+
+
+class _ManagedTensor(ctypes.Structure):
+    """The start of DLPack's `DLManagedTensorVersioned`."""
+
+    _fields_ = tuple((name, ctypes.c_size_t) for name in ("version", "exporter", "deleter"))
 
 
 class _Deleters(NamedTuple):
     """The addresses of the functions that free a storage whose memory is another object's.
 
     Attributes:
-        managers: Identify the deleters of `from_numpy` and `frombuffer`, which hold a Python object.
+        of_objects: The invokers of `from_numpy` and `frombuffer`, which have captured a Python object.
+        of_dlpack: NumPy's deleter for DLPack, by the invoker of `from_dlpack`.
     """
 
     of_blob: int
     of_slice: int
-    managers: frozenset[int]
+    of_objects: set[int]
+    of_dlpack: dict[int, int]
 
 
 @functools.cache
 def _deleters(*, with_numpy: bool) -> _Deleters | None:
     """Test the layouts above on samples. PyTorch has no getter for the object that a storage views."""
     torch = sys.modules["torch"]
-    with torch._C.DisableTorchFunction():
-        exporter: Any = bytearray(8)
-        samples = {id(exporter): torch.frombuffer(exporter, dtype=torch.uint8).untyped_storage()}
-        if with_numpy:
-            with contextlib.suppress(RuntimeError):  # PyTorch was built for another NumPy
-                exporter = sys.modules["numpy"].zeros(1)
-                samples[id(exporter)] = torch.from_numpy(exporter).untyped_storage()
-    managers = set()
-    for exporter_address, storage in samples.items():
+    makers: list[tuple[Any, Any]] = [(functools.partial(torch.frombuffer, dtype=torch.uint8), bytearray(8))]
+    if with_numpy:
+        makers += [(make, sys.modules["numpy"].zeros(1)) for make in (torch.from_numpy, torch.from_dlpack)]
+    deleters = None
+    for make, exporter in makers:
+        try:
+            with torch._C.DisableTorchFunction():
+                storage = make(exporter).untyped_storage()
+        except (RuntimeError, TypeError):  # PyTorch was built for another NumPy
+            continue
         fields = _StorageFields.from_address(storage._cdata)
         if fields.data != storage.data_ptr() or not is_private_memory(fields.context):
             return None
+        part = storage[:1]
+        deleters = deleters or _Deleters(
+            fields.deleter, _StorageFields.from_address(part._cdata).deleter, set(), {}
+        )
         context = _DeleterContext.from_address(fields.context)
-        if context.captured == exporter_address:
-            managers.add(context.manager)
-    part = storage[:1]
-    return _Deleters(fields.deleter, _StorageFields.from_address(part._cdata).deleter, frozenset(managers))
+        managed = _ManagedTensor.from_address(context.captured)
+        if context.captured == id(exporter):
+            deleters.of_objects.add(context.invoker)
+        elif is_private_memory(context.captured) and managed.exporter == id(exporter):
+            deleters.of_dlpack[context.invoker] = managed.deleter
+    return deleters
 
 
-def is_borrowed(storage: Any) -> bool:
+def has_one_tensor(storage: Any) -> bool:
+    """Return whether only one tensor and the Python object refer to a storage. The count is in the word's lower half."""
+    return ctypes.c_uint32(_StorageFields.from_address(storage._cdata).counts).value == 2
+
+
+def is_borrowed_storage(storage: Any) -> bool:
     """Return whether a storage was made from existing memory."""
     if storage.resizable() or not storage.nbytes():
         return False
@@ -137,9 +167,10 @@ def _storage_base(storage: Any) -> Any:
     if deleters is None or fields.deleter != deleters.of_blob:
         return None
     context = _DeleterContext.from_address(fields.context)
-    if context.manager not in deleters.managers:
-        return None
-    return cpython.objects_at(array.array("Q", [context.captured]))[0]
+    if context.invoker in deleters.of_dlpack:
+        managed = _ManagedTensor.from_address(context.captured)
+        return object_at(managed.exporter) if managed.deleter == deleters.of_dlpack[context.invoker] else None
+    return object_at(context.captured) if context.invoker in deleters.of_objects else None
 
 
 def _ctypes_base(obj: Any) -> Any:
@@ -196,7 +227,7 @@ def source_of(chain: list[Any]) -> MemorySource:
         case BufferType.ARRAY:
             return MemorySource.PLAIN if last.flags.owndata else MemorySource.POINTER
         case BufferType.STORAGE:
-            return MemorySource.OPAQUE if is_borrowed(last) else MemorySource.PLAIN
+            return _source_of_storage(last)
         case BufferType.CTYPES if "_wrapper" in namespace_of(last):
             return MemorySource.SHARED_MAP
         case BufferType.CTYPES:
@@ -206,6 +237,14 @@ def source_of(chain: list[Any]) -> MemorySource:
         case BufferType.MAP:
             return _source_of_map(last)
     is_pointer = name == "builtins.PyCapsule" and not _has_destructor(last)
+    return MemorySource.POINTER if is_pointer else MemorySource.OPAQUE
+
+
+def _source_of_storage(storage: Any) -> MemorySource:
+    if not is_borrowed_storage(storage):
+        return MemorySource.PLAIN
+    # On a GPU, the outputs of CUDA graphs have no deleter either.
+    is_pointer = storage.device.type == "cpu" and not _StorageFields.from_address(storage._cdata).context
     return MemorySource.POINTER if is_pointer else MemorySource.OPAQUE
 
 
@@ -242,9 +281,10 @@ def is_private_memory(address: int) -> bool:
     return mapping is not None and mapping.permissions in ("rw-p", "rwxp")
 
 
-def locate_view(obj: Any, key: int = 0) -> MappedView:
+def locate_view(obj: Any, key: int = 0, *, is_from_setup: bool = False) -> MappedView:
     """Return where the items of an array, a tensor, a storage or a contiguous buffer are."""
-    shape = strides = ()
+    shape: Any = ()
+    strides: Any = ()
     match buffer_type(type(obj)):
         case BufferType.ARRAY | BufferType.RECORD:
             values = sys.modules["numpy"].asarray(obj)
@@ -264,7 +304,7 @@ def locate_view(obj: Any, key: int = 0) -> MappedView:
             start += (length - 1) * stride
         else:
             end += (length - 1) * stride
-    return MappedView(start, end if all(shape) else start, address, strides, key)
+    return MappedView(start, end if all(shape) else start, address, strides, key, is_from_setup)
 
 
 def blocks_of(owner: Any) -> list[range]:
@@ -274,3 +314,43 @@ def blocks_of(owner: Any) -> list[range]:
         return [] if rule is None else rule.memory_blocks(owner)
     place = locate_view(owner)
     return [range(place.start, place.end)]
+
+
+def object_at(address: int) -> Any:
+    return cpython.objects_at(array.array("Q", [address]))[0]
+
+
+def reference_count(address: int) -> int:
+    return ctypes.c_uint32.from_address(address).value
+
+
+class BaseChain(NamedTuple):
+    """A result of `with_bases`. It has addresses, because references would add to the counts that are read.
+
+    Attributes:
+        has_storage: Whether one of the bases is a storage, whose users Python does not count.
+    """
+
+    keys: list[int]
+    source: MemorySource
+    has_storage: bool
+
+    @classmethod
+    def of(cls, obj: object) -> BaseChain:
+        objects = with_bases(obj)
+        has_storage = BufferType.STORAGE in map(buffer_type, map(type, objects[1:]))
+        return cls(list(map(id, objects)), source_of(objects), has_storage)
+
+    def are_private(self) -> bool:
+        """Return whether only the view leads to its bases."""
+        return not self.has_storage and all(reference_count(key) == 1 for key in self.keys[1:])
+
+    def is_shared(self) -> bool:
+        """Return whether a write to the view's memory may come from, or show in, another object."""
+        if self.source is MemorySource.CONSTANT:
+            return False
+        return self.source is not MemorySource.PLAIN or not self.are_private()
+
+    def last_reference(self) -> dict[int, int]:
+        """Return the last base by the object that refers to it, if there is a base."""
+        return {self.keys[-2]: self.keys[-1]} if len(self.keys) > 1 else {}

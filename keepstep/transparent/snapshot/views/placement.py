@@ -15,6 +15,7 @@ from keepstep.transparent.snapshot.images.memory_map import (
     MappedView,
     MemoryMap,
     OwnedBlock,
+    PoolPage,
     overlapping,
 )
 from keepstep.transparent.snapshot.images.pages import unpack
@@ -27,6 +28,8 @@ from keepstep.transparent.snapshot.views.buffers import (
     buffer_type,
     is_private_memory,
     locate_view,
+    may_export_memory,
+    object_at,
     source_of,
     window,
     with_bases,
@@ -53,7 +56,9 @@ class ViewPlacement:
 
     def __init__(self, image: Image, own: Image, existing: Mapping[int, Any]) -> None:
         self._image = image
+        self._own = own
         self._existing = existing
+        self._copies: set[int] = set()
         self._views: dict[int, MappedView] = {}
         self._pooled: dict[int, list[MappedView]] = {}
         # By the id of a view: its owner, or else the memory that it shares with other views.
@@ -64,13 +69,18 @@ class ViewPlacement:
 
     def _add(self, memory_map: MemoryMap) -> None:
         table = self._image.table
-        index = BlockIndex(block for block in memory_map.blocks if block.key in table)
+        self._copies.update(memory_map.copies)
+        blocks = [block for block in memory_map.blocks if block.key in table]
+        for key in memory_map.pooled_blocks.keys() & table.keys():
+            blocks += (
+                OwnedBlock(*row)._replace(key=key) for row in self._rows(memory_map.pooled_blocks[key])
+            )
+        index = BlockIndex(blocks)
         views = [view for view in memory_map.views if view.key in table]
         self._views.update((view.key, view) for view in views)
         own = {id(view): self._existing.get(view.key) for view in views if view.is_from_setup}
-        for key in memory_map.pools.keys() & table.keys():
-            page = self._image.data[memory_map.pools[key]]
-            pooled = self._pooled[key] = list(map(MappedView._make, unpack(zlib.decompress(page_data(page)))))
+        for key in self._pools_to_place(memory_map, blocks):
+            pooled = self._pooled[key] = list(map(MappedView._make, self._rows(memory_map.pooled_views[key])))
             views += pooled
             if (pool := self._existing.get(key)) is not None and pool.content is Content.RECORDS:
                 buffers = dict(pool.attached_buffers())
@@ -85,6 +95,32 @@ class ViewPlacement:
             memory = _own_memory(group, [own.get(id(view)) for view in group]) or self._new_memory(group)
             if memory is not None:
                 self._places.update(dict.fromkeys(map(id, group), memory))
+
+    def _rows(self, page: PoolPage) -> list[Any]:
+        return unpack(zlib.decompress(page_data(self._image.data[page.digest])))
+
+    def _pools_to_place(self, memory_map: MemoryMap, blocks: list[OwnedBlock]) -> list[int]:
+        """Leave out the pools whose views the setup has put in place already. A dataset may have millions."""
+        pages = {key: page for key, page in memory_map.pooled_views.items() if key in self._image.table}
+        moving: list[MappedView | OwnedBlock | PoolPage] = [*memory_map.views]
+        moving += (block for block in blocks if not self._stays(block.key))
+        moving += (page for key, page in pages.items() if not self._stays(key))
+        affected = []
+        while found := [
+            key
+            for key, page in pages.items()
+            if any(part.start < page.end and page.start < part.end for part in moving)
+        ]:
+            affected += found
+            moving = [pages.pop(key) for key in found]
+        return affected
+
+    def _stays(self, key: int) -> bool:
+        """Return whether a node keeps the memory that this process's setup has given to it."""
+        node = self._image.table[key]
+        if node.born != 1 or key not in self._existing:
+            return False
+        return self._existing[key].flags.owndata if node.kind == "array" else node.kind in ("pool", "storage")
 
     def _new_memory(self, group: list[MappedView]) -> _Memory | None:
         """Return memory for views whose owner is not in the snapshot, or None if copies will do."""
@@ -133,11 +169,18 @@ class ViewPlacement:
             return existing
         return _array_at(memory, view, cls, shape, dtype)
 
-    def is_reusable(self, existing: Any) -> bool:
+    def is_reusable(self, key: int, existing: Any) -> bool:
         """Return False for a view of the warm-up: restoring another object into it would overwrite its owner."""
+        if key in self._copies:
+            return False
         if id(existing) not in self._own_views or self._image.header.memory_maps is None:
             return True
         return base_of(existing) is None
+
+    def may_be_viewed(self, own_key: int) -> bool:
+        """Return whether a view that was restored in place may point into this process's object, without holding it."""
+        is_pickled = self._own.table[own_key].kind in ("reduced", "single")
+        return bool(self._own_views) and is_pickled and may_export_memory(type(object_at(own_key)))
 
     def move_pooled_views(self, value: Callable[[Any], Any]) -> list[ItemPool]:
         """Turn the copies that unpickling has made into views again. Returns the pools that have changed."""

@@ -6,14 +6,12 @@ node with its own copy of the bytes. The `MemoryMap` tells a restore where to pu
 
 from __future__ import annotations
 
-import ctypes
 import operator
 import weakref
 import zlib
 from array import array
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Set
-from dataclasses import dataclass
 from itertools import chain, filterfalse
 from typing import Any, NamedTuple
 
@@ -26,23 +24,26 @@ from keepstep.transparent.snapshot.images.memory_map import (
     overlapping,
 )
 from keepstep.transparent.snapshot.images.nodes import HeapNode, links
-from keepstep.transparent.snapshot.images.pages import pack
 from keepstep.transparent.snapshot.large_data.bulk import Bulk
-from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, PickledChunk, data_page
+from keepstep.transparent.snapshot.large_data.pools import Content
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.views.buffers import (
+    BaseChain,
     BufferType,
     MemorySource,
-    base_of,
     blocks_of,
     buffer_type,
-    is_borrowed,
+    is_borrowed_storage,
     locate_view,
-    source_of,
-    with_bases,
+    may_export_memory,
+    object_at,
+    reference_count,
+    window,
 )
+from keepstep.transparent.snapshot.views.pooled import PoolSurvey
 
-_MAX_COMPARED_BYTES = 64 << 10
+_MAX_COPIED_CONSTANT_BYTES = 64 << 20
+_MAX_COMPARED_BYTES = 4 << 10
 _MAX_STATE_DEPTH = 3
 _IS_RESIZABLE = operator.methodcaller("resizable")
 _UNKNOWN_OWNER = (MemorySource.OPAQUE, MemorySource.POINTER)
@@ -69,41 +70,6 @@ class WalkedHeap(NamedTuple):
     left_out: Collection[object]
 
 
-class _Bases(NamedTuple):
-    """A result of `with_bases`. It has addresses, because references would add to the counts that are read."""
-
-    keys: list[int]
-    source: MemorySource
-
-    @classmethod
-    def of(cls, obj: object) -> _Bases:
-        objects = with_bases(obj)
-        return cls(list(map(id, objects)), source_of(objects))
-
-    def are_private(self) -> bool:
-        """Return whether only the view leads to its bases. The users of a storage are counted in C++ instead."""
-        return all(
-            _reference_count(key) == 1 and _type_at(key) is not BufferType.STORAGE for key in self.keys[1:]
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class _PooledViews:
-    """The views among a pool's items.
-
-    Attributes:
-        page: Lists them.
-        bases: The addresses of all their bases.
-        foreign: One view for each last base whose memory is not plain.
-        objects: The views, which keep their bases alive.
-    """
-
-    page: PickledChunk
-    bases: set[int]
-    foreign: list[tuple[MappedView, _Bases]]
-    objects: list[Any]
-
-
 class MemorySurvey:
     """The buffers of one heap. Kinds fill the lists in each walk, and `finish` reads them.
 
@@ -111,9 +77,9 @@ class MemorySurvey:
         arrays: The arrays whose nodes have their bytes.
         files: The arrays whose files a restore maps again.
         kept: The large read-only views in whose place a replacement keeps its own, by key.
+        pickled: The objects that are captured by pickling.
         ruled: The objects whose rules restore memory.
         omissions: Why a restore may separate a view from its owner, by the key of the view or of its pool.
-        pages: The data pages that the last map needs.
     """
 
     def __init__(self, bulk: Bulk) -> None:
@@ -121,14 +87,16 @@ class MemorySurvey:
         self.files: list[Any] = []
         self.kept: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self.storages: list[Any] = []
+        self.pickled: list[Any] = []
         self.ruled: list[Any] = []
         self.omissions: dict[int, str] = {}
-        self.pages: list[bytes] = []
+        self.pools = PoolSurvey()
         self._bulk = bulk
         self._from_setup: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         # Storages that are the only way to their memory. They count as its owners for as long as they live.
         self._sole_storages: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._pooled: weakref.WeakKeyDictionary[ItemPool, _PooledViews | None] = weakref.WeakKeyDictionary()
+        self._copies: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._has_exporter = False  # whether a pickled object may own the memory of an opaque view
         self._checksums: dict[int, tuple[weakref.ref[Any], int | None]] = {}
 
     def is_from_setup(self, obj: object) -> bool:
@@ -142,69 +110,73 @@ class MemorySurvey:
         self.arrays = []
         self.files = []
         self.storages = []
+        self.pickled = []
         self.ruled = []
 
-    def forget_pool(self, pool: ItemPool) -> None:
-        """Have a pool's views listed again, because they have moved."""
-        self._pooled.pop(pool, None)
-
     def finish(self, heap: WalkedHeap) -> MemoryMap:
-        """Return the map of a walk, and set `omissions` and `pages`."""
+        """Return the map of a walk, and set `omissions`."""
+        pools = self.pools
+        pools.update(self._bulk.pools(Content.RECORDS, Content.SEALED), heap.keys)
         bases = self._find_views()
-        pools = self._find_pools(heap)
+        bases.update((key, BaseChain.of(object_at(key))) for key in pools.walked_storages(heap.keys))
         self.omissions = self._outdated_views(heap) if self.kept else {}
-        self.pages = [pooled.page.page for pooled in pools.values() if pooled.page.page]
-        if not bases and not pools:
-            return MemoryMap([], [], {})
+        copies = [key for key in self._copies if key in heap.keys] if self._copies else []
+        if not bases and not pools.viewers:
+            return MemoryMap([], [], {}, {}, copies)
+        self._has_exporter = any(map(may_export_memory, map(type, self.pickled)))
         views = {
-            key: locate_view(obj, key)._replace(is_from_setup=self.is_from_setup(obj))
+            key: locate_view(obj, key, is_from_setup=self.is_from_setup(obj))
             for key, obj in zip(bases, _objects(bases), strict=True)
         }
-        blocks = self._blocks_of_bases(bases, pools, heap)
+        blocks = self._blocks_of_bases(bases, heap)
         unowned = [(view, bases[key]) for key, view in views.items()]
-        unowned += chain.from_iterable(pooled.foreign for pooled in pools.values())
+        unowned += chain.from_iterable(pooled.foreign for pooled in pools.viewers.values())
         index = BlockIndex(blocks)
         unowned = [(view, found) for view, found in unowned if index.find(view) is None]
         # Only addresses tell the owner of these, as after `from_dlpack`. Most heaps have none, and skip the search.
         if unknown := [view for view, found in unowned if found.source in _UNKNOWN_OWNER]:
-            index = BlockIndex(_blocks({*map(id, chain(self.arrays, self.storages))} - bases.keys()))
+            index = BlockIndex(_blocks(self._possible_owners() - bases.keys()))
             blocks += set(filter(None, map(index.find, unknown)))
             unowned = [(view, found) for view, found in unowned if index.find(view) is None]
-        self._report(unowned, pools, heap)
+        self._report(unowned, heap)
         for group in overlapping(view for view, _ in unowned if view.key in views):
             key = group[0].key
-            if _type_at(key) is not BufferType.STORAGE or key in self.omissions:
+            if _type_at(key) is not BufferType.STORAGE or key in self.omissions or key in self._checksums:
                 continue
             if len(group) == 1 and bases[key].are_private():
-                self._sole_storages[key] = _object(key)
-                blocks += _blocks([views.pop(key).key])
-            elif _object(key).device.type != "cpu" and not all(view.is_from_setup for view in group):
+                self._sole_storages[key] = object_at(key)
+                del views[key]
+                blocks += _blocks([key])
+            elif object_at(key).device.type != "cpu" and not all(view.is_from_setup for view in group):
                 self.omissions[key] = _detached_reason("another tensor")
-        return MemoryMap(
-            blocks, list(views.values()), {key: pooled.page.digest for key, pooled in pools.items()}
-        )
+        return MemoryMap(blocks, list(views.values()), pools.block_entries(), pools.view_entries(), copies)
+
+    def _possible_owners(self) -> set[int]:
+        """Return the keys of the buffers whose nodes restore their bytes."""
+        plain = (obj for obj in self.pickled if issubclass(type(obj), bytearray | array))
+        return set(map(id, chain(self.arrays, self.storages, plain)))
 
     def _outdated_views(self, heap: WalkedHeap) -> dict[int, str]:
         """Return an omission for each kept view whose owner a restore builds anew."""
         found = {}
         for key in heap.keys & set(self.kept):
-            bases = _Bases.of(_object(key))
+            bases = BaseChain.of(object_at(key))
             last = bases.keys[-1]
             if (
                 bases.source is not MemorySource.CONSTANT
                 and last in heap.keys
                 and heap.node(last).kind in ("reduced", "single")
             ):
-                found[key] = _detached_reason(f"a {type_name(type(_object(last)))}")
+                found[key] = _detached_reason(f"a {type_name(type(object_at(last)))}")
         return found
 
-    def _find_views(self) -> dict[int, _Bases]:
+    def _find_views(self) -> dict[int, BaseChain]:
         """Return the walked objects whose memory something else may reach and change, by key."""
         candidates = [values for values in self.arrays if not values.flags.owndata]
         candidates += [
             storage
             for storage in filterfalse(_IS_RESIZABLE, self.storages)
-            if id(storage) not in self._sole_storages and is_borrowed(storage)
+            if id(storage) not in self._sole_storages and is_borrowed_storage(storage)
         ]
         candidates += [
             obj
@@ -213,56 +185,32 @@ class MemorySurvey:
         ]
         views = {}
         for obj in candidates:
-            bases = _Bases.of(obj)
-            if _is_shared(obj, bases):
+            bases = BaseChain.of(obj)
+            # The items of a strided array may overlap each other.
+            is_strided = buffer_type(type(obj)) is BufferType.ARRAY and not obj.flags.forc
+            if bases.is_shared() or (is_strided and bases.source is MemorySource.PLAIN):
                 views[id(obj)] = bases
             elif buffer_type(type(obj)) is BufferType.STORAGE:
                 self._sole_storages[id(obj)] = obj
+                # In the place of a batch, the warm-up has another part of the read-only file.
+                is_batch = not self._bulk.in_setup and obj.nbytes() <= _MAX_COPIED_CONSTANT_BYTES
+                if is_batch and bases.source is MemorySource.CONSTANT:
+                    self._copies[id(obj)] = obj
         return views
 
-    def _find_pools(self, heap: WalkedHeap) -> dict[int, _PooledViews]:
-        found = {}
-        sealed = {}
-        for pool in self._bulk.pools(Content.RECORDS, Content.SEALED):
-            if pool not in self._pooled:
-                self._pooled[pool] = _pooled_views(pool)
-            if (pooled := self._pooled[pool]) is not None and id(pool) in heap.keys:
-                found[id(pool)] = pooled
-                if pool.content is Content.SEALED:
-                    sealed[id(pool)] = heap.keys & pooled.bases
-        # pandas copies an array that two frames share before it writes to it, but not once they have been pickled.
-        holders = Counter(chain.from_iterable(sealed.values()))
-        for key, walked in sealed.items():
-            if not walked or any(holders[base] > 1 for base in walked):
-                del found[key]
-        return found
-
-    def _blocks_of_bases(
-        self, views: dict[int, _Bases], pools: dict[int, _PooledViews], heap: WalkedHeap
-    ) -> list[OwnedBlock]:
+    def _blocks_of_bases(self, views: dict[int, BaseChain], heap: WalkedHeap) -> list[OwnedBlock]:
         """Return the memory that rules restore, and that of the bases that the snapshot has."""
-        bases = {key for found in views.values() for key in found.keys[1:]}
-        walked = set(heap.keys & bases).union(*(heap.keys & pooled.bases for pooled in pools.values()))
-        owners = walked.intersection(map(id, self.arrays + self.files)).union(map(id, self.ruled))
-        owners.update(
-            key
-            for key in walked
-            if _type_at(key) is BufferType.STORAGE or issubclass(type(_object(key)), bytearray | array)
+        bases = {key for found in views.values() for key in found.keys}
+        walked = set(heap.keys & bases).union(
+            *(heap.keys & pooled.bases for pooled in self.pools.viewers.values())
         )
-        blocks = _blocks(owners - views.keys())
-        for pool in self._bulk.pools(Content.RECORDS):
-            for key in pool.parts.index.keys() & (bases - walked):
-                if _type_at(key) is BufferType.ARRAY and not _is_shared(
-                    _object(key), _Bases.of(_object(key))
-                ):
-                    blocks += [
-                        block._replace(key=id(pool), number=pool.parts.index[key]) for block in _blocks([key])
-                    ]
-        return blocks
+        owners = walked & self._possible_owners().union(map(id, self.files))
+        owners = owners.union(map(id, self.ruled)) - views.keys()
+        # A walked array that a pool has too is restored by its node.
+        pooled = bases.difference(owners, map(id, self.arrays))
+        return _blocks(owners) + self.pools.blocks_of(pooled)
 
-    def _report(
-        self, unowned: list[tuple[MappedView, _Bases]], pools: dict[int, _PooledViews], heap: WalkedHeap
-    ) -> None:
+    def _report(self, unowned: list[tuple[MappedView, BaseChain]], heap: WalkedHeap) -> None:
         """Add an omission for each view without an owner, unless the script cannot tell it from a copy."""
         # Plain memory is only data. If no variable leads to its object, only the views matter, which stay together.
         foreign = [(view, bases) for view, bases in unowned if bases.source is not MemorySource.PLAIN]
@@ -271,42 +219,45 @@ class MemorySurvey:
         }
         if not foreign:
             return
-        known = _known_references([bases for _, bases in foreign], heap)
+        known = _known_references([bases for _, bases in foreign], self.pools, heap)
         for view, bases in foreign:
-            last = bases.keys[-1]
-            view_type = _type_at(bases.keys[0])
-            owner = None
-            if view.is_from_setup and view_type is BufferType.CTYPES:
-                pass  # such as a C library's variable, which is restored in place
-            elif bases.source is MemorySource.SHARED_MAP:
-                is_in_place = view.is_from_setup and view_type is BufferType.STORAGE
-                owner = None if is_in_place else "a file or another process"
-            elif bases.source is MemorySource.POINTER:
-                owner = _NATIVE_CODE
-            elif _type_at(last) is BufferType.STORAGE:
-                pass  # an extension's result, or a loaded file: nothing tells of another user
-            elif last in heap.keys:
-                owner = None if _is_state_of(view.key, last, heap) else f"a {type_name(type(_object(last)))}"
-            elif not any(last in pooled.bases for pooled in pools.values()) and (
-                _reference_count(last) > known[last] or self._is_written_by_others(view.key)
-            ):
-                owner = _NATIVE_CODE
-            if owner is not None:
+            if (owner := self._other_user(view, bases, known[bases.keys[-1]], heap)) is not None:
                 self.omissions[view.key] = _detached_reason(owner)
 
-    def _is_written_by_others(self, key: int) -> bool:
-        """Return whether a small read-only array has ever changed between two captures."""
-        values = _object(key)
-        if (
-            _type_at(key) is not BufferType.ARRAY
-            or values.flags.writeable
-            or values.nbytes > _MAX_COMPARED_BYTES
-        ):
+    def _other_user(
+        self, view: MappedView, bases: BaseChain, known_references: int, heap: WalkedHeap
+    ) -> str | None:
+        """Name who else has the memory of a view, or return None if nothing shows that anyone does."""
+        last = bases.keys[-1]
+        setup_type = _type_at(view.key) if view.is_from_setup else None
+        # A ctypes object or a storage of the setup is restored in place, into the replacement's C variable or map.
+        if setup_type is BufferType.CTYPES:
+            return None
+        if bases.source is MemorySource.SHARED_MAP:
+            return None if setup_type is BufferType.STORAGE else "a file or another process"
+        if bases.source is MemorySource.POINTER:
+            return _NATIVE_CODE
+        if _type_at(last) is BufferType.STORAGE:
+            return None  # it has a deleter, like an extension's result or a loaded file, and no count to read
+        if last in heap.keys:
+            return None if _is_state_of(view.key, last, heap) else f"a {type_name(type(object_at(last)))}"
+        return (
+            _NATIVE_CODE
+            if reference_count(last) > known_references or self._seems_written_by_others(view)
+            else None
+        )
+
+    def _seems_written_by_others(self, view: MappedView) -> bool:
+        """Return whether a view has ever changed between two captures, unless only the script can have written it."""
+        obj = object_at(view.key)
+        view_type = buffer_type(type(obj))
+        is_read_only = view_type is BufferType.ARRAY and not obj.flags.writeable
+        if not (is_read_only or (self._has_exporter and view_type in (BufferType.ARRAY, BufferType.STORAGE))):
             return False
-        checksum = zlib.crc32(values.tobytes())
-        reference, earlier = self._checksums.get(key, (None, None))
-        has_changed = reference is not None and reference() is values and earlier != checksum
-        self._checksums[key] = weakref.ref(values), None if has_changed else checksum
+        checksum = zlib.crc32(window(view.start, None)[: min(view.end - view.start, _MAX_COMPARED_BYTES)])
+        reference, earlier = self._checksums.get(view.key, (None, None))
+        has_changed = reference is not None and reference() is obj and earlier != checksum
+        self._checksums[view.key] = weakref.ref(obj), None if has_changed else checksum
         return has_changed
 
 
@@ -314,16 +265,8 @@ def _objects(keys: Iterable[int]) -> list[Any]:
     return cpython.objects_at(array("Q", keys))
 
 
-def _object(key: int) -> Any:
-    return _objects([key])[0]
-
-
 def _type_at(key: int) -> BufferType:
-    return buffer_type(type(_object(key)))
-
-
-def _reference_count(key: int) -> int:
-    return ctypes.c_uint32.from_address(key).value
+    return buffer_type(type(object_at(key)))
 
 
 def _blocks(owners: Iterable[int]) -> list[OwnedBlock]:
@@ -335,21 +278,17 @@ def _blocks(owners: Iterable[int]) -> list[OwnedBlock]:
     ]
 
 
-def _is_shared(obj: Any, bases: _Bases) -> bool:
-    """Return whether a write to the memory of `obj` may come from, or show in, another place."""
-    if bases.source is MemorySource.CONSTANT:
-        return False
-    # The items of a strided array may overlap each other.
-    is_strided = buffer_type(type(obj)) is BufferType.ARRAY and not obj.flags.forc and not obj.flags.owndata
-    return bases.source is not MemorySource.PLAIN or is_strided or not bases.are_private()
-
-
-def _known_references(views: list[_Bases], heap: WalkedHeap) -> Counter[int]:
-    """Count the references to each last base that come from views and from dead variables."""
-    dead = list(map(_Bases.of, filter(_has_dense_memory, heap.left_out)))
-    referrers = {bases.keys[-2]: bases.keys[-1] for bases in views + dead if len(bases.keys) > 1}
+def _known_references(views: list[BaseChain], pools: PoolSurvey, heap: WalkedHeap) -> Counter[int]:
+    """Count the references to the last bases of `views` that come from any view or from dead variables."""
+    referrers: dict[int, int] = {}
+    for bases in chain(views, map(BaseChain.of, filter(_has_dense_memory, heap.left_out))):
+        referrers.update(bases.last_reference())
     variables = list(map(id, heap.left_out))
-    return Counter([*referrers.values(), *variables, *variables])  # `left_out` refers to each value too
+    counts = Counter(variables + variables)  # `left_out` refers to each value too
+    for last in set(referrers.values()):
+        for pooled in pools.viewers.values():
+            referrers.update(dict.fromkeys(pooled.referrers.get(last, ()), last))
+    return counts + Counter(referrers.values())
 
 
 def _has_dense_memory(obj: Any) -> bool:
@@ -366,42 +305,3 @@ def _is_state_of(view: int, owner: int, heap: WalkedHeap) -> bool:
         if view in level:
             return True
     return False
-
-
-def _pooled_views(pool: ItemPool) -> _PooledViews | None:
-    """List the views in a pool. Of a sealed object, such as a frame, the script may view any array."""
-    is_sealed = pool.content is Content.SEALED
-    views = []
-    objects = []
-    keys: set[int] = set()
-    foreign = {}
-    for position, obj in pool.attached_buffers():
-        is_tensor = buffer_type(type(obj)) is BufferType.TENSOR
-        if not (
-            _is_tensor_view(obj)
-            if is_tensor
-            else not obj.dtype.hasobject and (is_sealed or not obj.flags.owndata)
-        ):
-            continue
-        bases = _Bases.of(obj)
-        if obj.nbytes and (_is_shared(obj, bases) or (is_sealed and bases.source is MemorySource.PLAIN)):
-            view = locate_view(obj, position)
-            views.append(tuple(view))
-            objects.append(obj)
-            keys.update(bases.keys if is_sealed else bases.keys[1:])
-            # An opaque base with one view and no other user holds the result of a native function.
-            is_result = bases.source is MemorySource.OPAQUE and not is_tensor and bases.are_private()
-            if bases.source is not MemorySource.PLAIN and not (is_sealed or is_result):
-                foreign[bases.keys[-1]] = view._replace(key=id(pool)), bases
-    if not views:
-        return None
-    return _PooledViews(data_page(zlib.compress(pack(views), 1)), keys, list(foreign.values()), objects)
-
-
-def _is_tensor_view(tensor: Any) -> bool:
-    if not _has_dense_memory(tensor):
-        return False
-    storage = base_of(tensor)
-    return tensor.nbytes != storage.nbytes() or (
-        is_borrowed(storage) and not _Bases.of(storage).are_private()
-    )

@@ -5,6 +5,7 @@ import dataclasses
 import io
 import mmap
 import multiprocessing
+import warnings
 
 import numpy as np
 import pytest
@@ -13,8 +14,16 @@ import torch
 from keepstep.transparent.snapshot import Heap, decode
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.views import buffers
+from keepstep.transparent.snapshot.views.placement import ViewPlacement
 from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import SCRIPTS, assert_restorable, record, write_script
+
+
+class Tree(io.BytesIO):
+    """Like a tree of scikit-learn, it is pickled as a view of its own memory."""
+
+    def __reduce_ex__(self, protocol):
+        return Tree, (np.frombuffer(self.getbuffer()),)
 
 
 def new_heap(setup=None):
@@ -39,7 +48,7 @@ def test_all_kinds_of_views_are_restored_with_their_sharing(tmp_path):
     assert_restorable(SCRIPTS / "views.py", tmp_path)
 
 
-@pytest.mark.parametrize("convert", [np.asarray, torch.from_numpy])
+@pytest.mark.parametrize("convert", [np.asarray, torch.from_numpy, torch.from_dlpack])
 class TestUnknownOwners:
     @staticmethod
     def assert_reported(owner, **variables):
@@ -85,8 +94,26 @@ def test_a_large_read_only_view_of_a_pickled_object_is_reported():
 
 
 def test_views_in_the_pickled_state_of_their_owner_are_not_reported():
-    tree = pytest.importorskip("sklearn.tree").DecisionTreeRegressor().fit([[0], [1]], [0, 1])
-    assert omissions_of(tree=tree) == ()
+    assert omissions_of(tree=Tree(bytes(16))) == ()
+
+
+def test_a_changing_view_that_a_pickled_extension_may_own_is_reported():
+    state = [native_result()]
+    heap = new_heap(state)
+    for extensions in ([], [Tree(bytes(8))]):
+        state += extensions
+        assert not heap.capture((), state).omissions
+        state[0] += 1
+        assert len(heap.capture((), state).omissions) == len(extensions)
+
+
+def test_a_batch_is_not_restored_into_the_constant_memory_of_an_earlier_one():
+    data = bytes(range(8))
+    with warnings.catch_warnings(action="ignore"):
+        first, later = (torch.frombuffer(data, dtype=torch.uint8, count=4, offset=at) for at in (0, 4))
+    image = decode(new_heap().capture((), later).pages)
+    placement = ViewPlacement(image, new_heap(first).image(), {})
+    assert not placement.is_reusable(id(later.untyped_storage()), first.untyped_storage())
 
 
 def test_sharing_is_found_by_address_if_the_layout_of_storages_is_unknown(monkeypatch):
@@ -128,6 +155,26 @@ def test_views_that_move_or_whose_owner_is_out_of_reach_are_restored(tmp_path):
             for values in (string.native, private, counts, batch, table["f0"]):
                 values += 1
         report((state, private, list(shared), rows, history[1030::42], history[1031::42]))
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path)
+
+
+@pytest.mark.slow
+def test_views_stay_shared_with_pools_that_are_written_only_after_the_restore(tmp_path):
+    script = """
+        import numpy as np, torch
+        series = np.arange(1040.0)
+        windows = [series[at : at + 4] for at in range(1030)]
+        samples = [{"x": torch.zeros(4), "y": np.zeros(4)} for _ in range(1030)]
+        for step in range(3):
+            commit()
+            if step == 0:
+                row, labels = samples[7]["x"][1:], torch.from_numpy(samples[8]["y"])
+            elif step == 1:
+                tails = [(sample["x"][2:], sample["y"][2:]) for sample in samples]
+        for values in (series, row, labels, *tails[7], *tails[9]):
+            values += 1
+        report((windows[3], samples[7:10], tails[7:10], row, labels))
     """
     assert_restorable(write_script(tmp_path, script), tmp_path)
 

@@ -71,6 +71,11 @@ def make_groups():
             np.from_dlpack(t),
             torch.from_numpy(t.numpy()),
         ],
+        "only dlpack": [
+            b := bytearray(16),
+            torch.from_dlpack(np.frombuffer(b)),
+            np.from_dlpack(np.frombuffer(b)),
+        ],
         "sparse base": [t := torch.zeros(4, 4), t[:, ::2].numpy()[1:]],
         "zero strides": [np.ndarray((3, 2), float, bytearray(16), 0, (0, 8))],
         "broadcast": [a := np.zeros(4), np.broadcast_to(a, (2, 4)), as_strided(a, (3, 2), (8, 8))],
@@ -101,6 +106,8 @@ def make_pools():
         ],
         "no base": [list(torch.arange(count + 2.0).unfold(0, 3, 1))],
         "many records": [a := np.zeros(count, "f8,f8"), list(a)],
+        "of another pool": [items := [np.ones(4) for _ in range(count)], [item[1:] for item in items]],
+        "reshaped": [items := [torch.ones(4) for _ in range(count)], [item.view(2, 2) for item in items]],
         "of an item": [items := [np.zeros(3) for _ in range(count)], torch.from_numpy(items[1])],
     }
 
