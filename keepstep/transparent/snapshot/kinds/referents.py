@@ -195,6 +195,9 @@ def _write_retained_gradient(tensor: Any, gradient: Any) -> None:
         tensor.grad = gradient
 
 
+_PROCESS_EVENTS = {f"{name}.synchronize.Event" for name in ("multiprocessing", "multiprocess", "billiard")}
+
+
 def _read_event(event: Any) -> bool:
     return event._flag._semlock._get_value() > 0  # `is_set` would wait for a lock that other processes share
 
@@ -227,7 +230,7 @@ def _native_fields(base: type) -> dict[str, HeldField]:
             "_post_accumulate_grad_hooks": HeldField(*map(_without_overrides, hooks)),
             "grad": HeldField(*map(_without_overrides, gradient)),
         }
-    if type_name(base) == "multiprocessing.synchronize.Event":
+    if type_name(base) in _PROCESS_EVENTS:
         return {
             "is_set": HeldField(_read_event, lambda event, is_set: event.set() if is_set else event.clear())
         }

@@ -281,6 +281,9 @@ class _Unfinished(SnapshotRule):
         )
 
 
+CHILD_PROCESS_RULE = _Unfinished(lambda process: getattr(process.get("_popen"), "returncode", 0) is not None)
+
+
 class _Futures(_Unfinished):
     """A finished future keeps its callbacks, but never calls them again. They often hold its executor."""
 
@@ -374,9 +377,7 @@ def register() -> None:
             lambda future: future["_state"] not in ("PENDING", "RUNNING")
         ),
         "subprocess.Popen": _Unfinished(lambda process: process.get("returncode") is not None),
-        "multiprocessing.process.BaseProcess": _Unfinished(
-            lambda process: getattr(process.get("_popen"), "returncode", 0) is not None
-        ),
+        "multiprocessing.process.BaseProcess": CHILD_PROCESS_RULE,
         **dict.fromkeys(("torch.Future", "torch._C.Future"), _TorchFutures()),
         "torch.ScriptModule": _ScriptModules(),
     }
