@@ -43,3 +43,15 @@ def wandb_rows(root: Path) -> list[tuple[int, dict]]:
             values = {key: json.loads(value) for key, value in items.items() if not key.startswith("_")}
             rows.append((record.history.step.num, values))
     return rows
+
+
+def event_file_points(path: Path | str, tag: str) -> list[tuple[int, float]]:
+    """Return the steps and values that TensorBoard reads from one file, in their order there."""
+    from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+    return [
+        (event.step, value.simple_value)
+        for event in LegacyEventFileLoader(str(path)).Load()
+        for value in event.summary.value
+        if value.tag == tag
+    ]

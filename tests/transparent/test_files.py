@@ -62,6 +62,7 @@ def test_trackers_continue_one_run(tmp_path, framework, preload):
     scalars = tensorboard_scalars(outcome.outputs)
     (run,) = {run for run, _ in scalars}
     assert [value for _, value in scalars[run, "train/loss"]] == losses
+    assert len(list((outcome.outputs / run).glob("events.out.*"))) == 1
     rows = wandb_rows(outcome.outputs)
     assert [row["train/loss"] for _, row in rows if "train/loss" in row] == losses
     assert [step for step, _ in rows] == list(range(len(rows)))

@@ -15,7 +15,6 @@ from keepstep.transparent.snapshot.modules import type_name
 _COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/interpreter/compiler.py"
 _CARRIED = "restored by snapshot/interpreter/process.py or snapshot/interpreter/settings.py"
 _CONSOLE = "console output"
-_TRACKER = "an experiment tracker's connection and buffers, which never feed back into training"
 
 # Packages, modules and single variables (`module.name`, `module.Class.name`).
 NAMES = {
@@ -55,7 +54,6 @@ NAMES = {
         for name in ("_lazy_seed_tracker", "_queued_calls")
     },
     "torch.multiprocessing": "handles of this process's shared memory",
-    "tensorboardX": _TRACKER,
 }
 
 # The standard library holds caches, the import machinery, logging, warning registries and handles of the

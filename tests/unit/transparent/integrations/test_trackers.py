@@ -89,6 +89,7 @@ def test_tensorboard_and_log_files_have_each_step_once(tmp_path):
     """
     replace(tmp_path, script)
     assert tensorboard_scalars(tmp_path) == {("run", "loss"): [(step, step / 2) for step in range(8)]}
+    assert len(os.listdir(tmp_path / "run")) == 1
     (log,) = tmp_path.glob("*.log")
     assert log.read_text().split() == list("012345567")  # the lost segment runs twice
 

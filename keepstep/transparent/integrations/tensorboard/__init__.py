@@ -1,0 +1,19 @@
+"""TensorBoard and tensorboardX in transparent mode. Start with `writers.py`."""
+
+from keepstep.transparent.external.service import integration_for
+from keepstep.transparent.integrations.tensorboard.writers import TensorBoard, TensorBoardX
+
+_PURPOSE = "A replacement continues the event file, with each event once. Warm-ups and drills write none."
+
+INTEGRATIONS = (
+    integration_for(
+        TensorBoard,
+        name="TensorBoard",
+        distributions=("tensorboard", "tb-nightly"),
+        tested=("2.21",),
+        purpose=_PURPOSE,
+    ),
+    integration_for(
+        TensorBoardX, name="tensorboardX", distributions=("tensorboardX",), tested=("2.6",), purpose=_PURPOSE
+    ),
+)
