@@ -158,6 +158,7 @@ INTERNALS: dict[str, str] = {
     "torch.Tensor._backward_hooks": TRANSPARENT,
     "torch.Tensor._base": TRANSPARENT,
     "torch.Tensor._make_subclass": TRANSPARENT,
+    "torch.Tensor._make_wrapper_subclass": TRANSPARENT,
     "torch.UntypedStorage._cdata": TRANSPARENT,
     "torch.accelerator.empty_cache": TRANSPARENT,
     "torch.accelerator.synchronize": TRANSPARENT,

@@ -186,13 +186,14 @@ def _without_overrides(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _read_retained_gradient(tensor: Any) -> Any:
-    return tensor.grad if tensor.retains_grad else EMPTY
+    # A subclass may compute `grad` from attributes that are not restored yet.
+    return sys.modules["torch"].Tensor.grad.__get__(tensor) if tensor.retains_grad else EMPTY
 
 
 def _write_retained_gradient(tensor: Any, gradient: Any) -> None:
     if gradient is not EMPTY:
         tensor.retain_grad()
-        tensor.grad = gradient
+        sys.modules["torch"].Tensor.grad.__set__(tensor, gradient)
 
 
 _PROCESS_EVENTS = {f"{name}.synchronize.Event" for name in ("multiprocessing", "multiprocess", "billiard")}

@@ -32,6 +32,8 @@ from keepstep.transparent.snapshot.rules import UncopyableError
 from keepstep.transparent.snapshot.storages import StorageStore
 
 _HEAD = 4  # a tensor's first children: its class, its attributes, its gradient and its hooks
+_FORMS_WITH_ATTRIBUTES = ("dense", "meta", "sharded")
+_SHARDED_TENSOR = "torch.distributed._shard.sharded_tensor.api.ShardedTensorBase"
 _COMPONENTS = {
     "torch.sparse_coo": ("_indices", "_values"),
     "torch.sparse_csr": ("crow_indices", "col_indices", "values"),
@@ -50,7 +52,8 @@ def _torch() -> Any:
 
 def _gradient(leaf: Any, storages: StorageStore) -> Any:
     """Return the gradient if the heap holds it. It holds all sparse ones."""
-    gradient = leaf.grad
+    # A subclass may compute `grad` from its attributes, which are captured anyway and may not be restored yet.
+    gradient = _torch().Tensor.grad.__get__(leaf)
     if gradient is None or gradient.is_sparse or not storages.owns_gradient(leaf):
         return gradient
     return None
@@ -150,7 +153,8 @@ class _DenseLeafGuard:
 class Tensors(ObjectKind):
     """A tensor. `meta` is (what it is, the digest of its pending graph), with its form first in the former.
 
-    Its form is "dense" (a view of a storage), "meta", a sparse layout, "distributed" or "wrapper".
+    Its form is "dense" (a view of a storage), "meta", a sparse layout, "distributed", "wrapper" or "sharded".
+    A `ShardedTensor` has no elements of its own: its attributes hold the local shards.
     """
 
     always_matched = True
@@ -197,7 +201,7 @@ class Tensors(ObjectKind):
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
             form, details, parts = self._parts(obj, capture)
             graph, head, omission = None, _head(obj, capture), ""
-            if form != "dense" and form != "meta":
+            if form not in _FORMS_WITH_ATTRIBUTES:
                 head[1] = None  # the parts are among the attributes
             elif obj.grad_fn is not None and (pending := pending_graph(obj.grad_fn)) is TOO_LARGE:
                 omission = TOO_LARGE_REASON
@@ -215,6 +219,8 @@ class Tensors(ObjectKind):
             sizes = tuple(tensor.shape), tensor.stride()
             if cls.__name__ == "DTensor":
                 return "distributed", sizes, [tensor._local_tensor, tensor.device_mesh, tensor.placements]
+            if _SHARDED_TENSOR in map(type_name, cls.__mro__):
+                return "sharded", _geometry(tensor), []
             if hasattr(cls, "__tensor_flatten__") and not tensor.is_nested:
                 names, context = tensor.__tensor_flatten__()
                 return (
@@ -273,7 +279,7 @@ class Tensors(ObjectKind):
             if is_leaf and obj.requires_grad != requires_grad:
                 obj.requires_grad_(requires_grad)
             if is_leaf and _gradient(obj, restore.storages) is not gradient:
-                obj.grad = gradient
+                _torch().Tensor.grad.__set__(obj, gradient)
             if obj._backward_hooks is not hooks:
                 obj._backward_hooks = hooks
                 if hooks is not None and obj.grad_fn is not None:
@@ -297,7 +303,7 @@ def _adapt(tensor: Any, form: str, details: Any, parts: list[Any]) -> bool:
     elif form == "wrapper":
         return cpython.same_items([getattr(tensor, name, None) for name in details[2]], parts[1:])
     elif form != "dense":
-        return form == "meta" and _geometry(tensor) == details
+        return form in ("meta", "sharded") and _geometry(tensor) == details
     elif tensor.untyped_storage() is not parts[0] or _geometry(tensor) != details[0]:
         if tensor.is_inference() or tensor.device != parts[0].device or str(tensor.dtype) != details[0][0]:
             return False
@@ -317,6 +323,8 @@ def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
         return tensor
     if form == "meta":
         return torch.empty_strided(details[2], details[3], dtype=_dtype(details[0]), device="meta")
+    if form == "sharded":
+        return torch.Tensor._make_wrapper_subclass(cls, details[2], dtype=_dtype(details[0]))
     if form == "distributed":
         tensor = cls.from_local(*parts, run_check=False, shape=torch.Size(details[0]), stride=details[1])
         tensor._local_tensor = parts[0]
