@@ -163,7 +163,7 @@ class _Hooks:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
             observer.unsupported(f"{IN_GRAPH} {library_limits.OPTIMIZER_GRAPHS.fix() or 'Keep it outside.'}")
             return original(optimizer, *args, **kwargs)
-        if reason := library_limits.why_unprotected():
+        if reason := library_limits.why_unprotected() or observer.tensor_state.capture.why_unprotected():
             observer.unsupported(reason)
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
         if CommitPoint(optimizer, caller).initializes_state_from_c():

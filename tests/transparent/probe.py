@@ -72,11 +72,16 @@ def _announce_weights(place, parameters):
     torch = sys.modules["torch"]
     digest = hashlib.sha256()
     with torch.no_grad():
-        for parameter in parameters:
-            local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
+        for local in (part for parameter in parameters for part in _local_parts(parameter)):
             copy = local.detach().to("cpu", copy=True).contiguous()
             digest.update(copy.reshape(-1).view(torch.uint8).numpy())
     announce(place, digest.hexdigest()[:16])
+
+
+def _local_parts(parameter):
+    if hasattr(parameter, "local_shards"):
+        return [shard.tensor for shard in parameter.local_shards()]
+    return [parameter.to_local() if hasattr(parameter, "to_local") else parameter]
 
 
 def _parameters(optimizer):

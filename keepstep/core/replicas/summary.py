@@ -8,6 +8,8 @@ from typing import Any
 from keepstep.core.replicas.table import DIFFERS, PER_RANK
 from keepstep.core.text import name_ranks, numbers, size
 
+_MIN_REPORTED_BYTES = 100_000
+
 
 def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     """Return the summary line and its log level, "warning" if one rank or node holds a shard's only copies."""
@@ -17,7 +19,11 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     exposed = [rank for rank in table["without_twin"] if rank not in mirrored]
     shards, least = table["shard_count"], table["least_copies"]
     one = shards == 1
-    head = f"state: {size(table['bytes'])} in {shards} shard{'s' * (not one)}"
+    records = table["records"]
+    # Transparent mode reports only the size of per-rank state. A small one is mostly the current batch.
+    has_other_state = not records["tensors"] and records["bytes"] >= _MIN_REPORTED_BYTES
+    subject = " of parameters and optimizer state" if has_other_state else ""
+    head = f"state: {size(table['bytes'])}{subject} in {shards} shard{'s' * (not one)}"
     parts = [f"{head}, {_copies(table)}" if least >= 2 else head]
     if exposed:
         parts.append(_loss(table, exposed))
@@ -26,8 +32,11 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     if mirrored:
         parts.append(_mirrored(table["world_size"], mirrors["mirrored_ranks"], mirrors["local_ranks"]))
     level = "warning" if exposed else "info"
-    records = table["records"]
-    if records["tensors"]:
+    if has_other_state:
+        parts.append(
+            f"per-rank state: {size(records['bytes'])} of other tensors on a rank, with no known replica"
+        )
+    elif records["tensors"]:
         count = records["tensors"]
         parts.append(
             f"per-rank state: {count} tensor{'s' * (count != 1)} and values ({size(records['bytes'])}) "

@@ -17,6 +17,7 @@ from keepstep.core.types import StatePart
 
 PARAMETERS, OPTIMIZER, BUFFERS, VALUES = "parameters", "optimizer state", "buffers", "values"
 PER_RANK = "per rank"  # state that differs by design and is saved in state records
+LARGE_TABLES = "embedding tables"  # the name of per-rank state that is too large for state records
 # Check results, which are stored in ledgers. A "twin" is a replica.
 VERIFIED, DIFFERS, UNCHECKED, NO_REPLICA = "verified", "differs", "not checked", "no twin"
 MAX_NAMED_HOLDINGS = 64  # tensor names are kept for this many distinct holdings
@@ -269,7 +270,7 @@ class ReplicaTable:
                 if part.part != PER_RANK and copies[(part.part, part.identity)] > 1:
                     continue
                 for name, size in part.largest.items():
-                    kept = "records" if part.part == PER_RANK else "nowhere"
+                    kept = "records" if part.part == PER_RANK and name != LARGE_TABLES else "nowhere"
                     row = found.setdefault(
                         (part.part, name),
                         {"part": part.part, "name": name, "bytes": 0, "ranks": 0, "kept": kept},

@@ -30,6 +30,9 @@ _MAX_NESTED = 4096  # a longer container is searched for inner optimizers only i
 _MAX_FOLLOWING_ELEMENTS = 4 << 20
 _SETTLE_STEPS = 2  # what is retained for a replacement may refer to a discarded optimizer for a step
 
+#: Optimizers whose `step()` only calls that of others. It runs as the script's code, and theirs are the commit points.
+delegating_classes: set[type] = set()
+
 
 class _Created:
     """The key of each optimizer in this process."""
@@ -175,6 +178,8 @@ class CommitPoints:
         return decided
 
     def _decide(self, optimizer: Optimizer) -> bool | None:
+        if isinstance(optimizer, tuple(delegating_classes)):
+            return False
         parameters = [one for member in family_of(optimizer) for one in parameters_of(member)]
         known = set(wrapped_names())
         if any(_is_distributed(one) or id(one) in known for one in parameters):

@@ -14,7 +14,8 @@ from torch.optim import Optimizer
 
 from keepstep.core.events import FingerprintTaken, PriorUpdatesCounted, ReplicaChecked, StateDescribed
 from keepstep.core.replicas.comparison import encode
-from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
+from keepstep.core.replicas.table import LARGE_TABLES, OPTIMIZER, PARAMETERS, PER_RANK
+from keepstep.core.types import StatePart
 from keepstep.transparent.tensors.digests import CallRecorder, named_tensors, report_line
 from keepstep.transparent.tensors.layout import (
     OptimizerValues,
@@ -132,6 +133,15 @@ class StateReports:
         lineage = session.machine.lineage.digest
         session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
 
+    def _per_rank_part(self) -> StatePart:
+        capture = self._tensors.capture
+        sizes = {"tensors in the snapshot": capture.inline_bytes()}
+        if table_bytes := capture.large_table_bytes():
+            sizes[LARGE_TABLES] = table_bytes
+        # The table keeps one size per identity. Rounded sizes keep the identities few, however many ranks there are.
+        megabytes = round(sum(sizes.values()) / 1e6)
+        return state_part("", PER_RANK, {"MB": f"{megabytes:.2g}"}, {}, sizes)
+
     def _describe(self, layout: StorageLayout, step: int) -> None:
         session, self.described = self._session, True
         worker, rank, identity = session.worker, session.rank, self._tensors.peers.shard()
@@ -150,11 +160,7 @@ class StateReports:
                 parts.append(state_part(identity, part, signatures, tensors))
                 if step == self._first_step:
                     digests[part] = _sampled_digest(tensors)
-        parts.append(
-            state_part(
-                "", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.capture.inline_bytes()}
-            )
-        )
+        parts.append(self._per_rank_part())
         timeouts.measure(session, layout.total_bytes, started_now=step == self._first_step)
         if step == self._first_step:
             digest = digests.get(PARAMETERS, "")

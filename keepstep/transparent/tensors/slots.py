@@ -18,6 +18,7 @@ from torch import Tensor, UntypedStorage
 
 from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
 from keepstep.transparent.tensors import memory, pages
+from keepstep.transparent.tensors.embedding_tables import table_storages
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.pages import PAGE_BYTES, StorageRow
 from keepstep.worker.tensors.tensors import version
@@ -235,10 +236,13 @@ class Slots:
         for entry, data in zip(self._inline, contents, strict=True):
             self._store(entry, data)
         suspects = []
+        always_read = (
+            self._logged.union(map(self.reached, table_storages)) if table_storages else self._logged
+        )
         for entry, value in zip(self._guarded, samples, strict=True):
             young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
             moved = value != entry.sample or entry.version not in (self._versions[entry], None)
-            if young or moved or entry.flags & StorageFlag.UNVERSIONED or entry in self._logged:
+            if young or moved or entry.flags & StorageFlag.UNVERSIONED or entry in always_read:
                 suspects.append(entry)
             entry.sample = value
         suspects += self._check_trusted(set(suspects))

@@ -12,7 +12,15 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import findings, interception, optimizers, pages, scratch_buffers, traits
+from keepstep.transparent.tensors import (
+    embedding_tables,
+    findings,
+    interception,
+    optimizers,
+    pages,
+    scratch_buffers,
+    traits,
+)
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.heap_storages import HeapStorages
 from keepstep.transparent.tensors.peers import Peers
@@ -82,6 +90,10 @@ class StateCapture:
         """Whether the last capture was at its optimizer's first commit point."""
         return self._capturer.is_first_update
 
+    def why_unprotected(self) -> str | None:
+        """Return why protection must end before the next capture."""
+        return embedding_tables.why_too_large(self._session.link.welcome.redundancy)
+
     def why_unverified(self) -> str | None:
         """Return why a replacement's optimizer might compute other results."""
         return findings.why_state_may_be_native(self._commit_points.members())
@@ -98,6 +110,11 @@ class StateCapture:
     def inline_bytes(self) -> int:
         """Return the size of the storages whose contents are in this package's pages."""
         return self._served.slots.inline_bytes()
+
+    def large_table_bytes(self) -> int:
+        """Return the size of the embedding tables that are not in those pages."""
+        entries = filter(None, map(self._served.slots.find, embedding_tables.table_storages))
+        return sum(entry.size_bytes for entry in entries if entry.content is None)
 
     def before_capture(self, optimizer: Optimizer, stack: Sequence[FrameType] = ()) -> None:
         """Call before each `Heap.capture`."""

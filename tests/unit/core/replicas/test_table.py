@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 
 import pytest
@@ -11,7 +12,7 @@ from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, Stat
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.job.protection.replica_rules import past_replicas
 from keepstep.core.replicas.summary import replica_line
-from keepstep.core.replicas.table import Holder, ReplicaTable
+from keepstep.core.replicas.table import LARGE_TABLES, Holder, ReplicaTable
 from keepstep.core.text import numbers, size
 from keepstep.core.types import StatePart
 from tests.support.work import lines_run
@@ -69,6 +70,18 @@ def test_replicas_on_two_nodes_are_counted_and_verified() -> None:
         ([1, 3], 2, ["a", "b"], "verified"),
     ]
     assert [(row["name"], row["kept"], row["ranks"]) for row in table["alone"]] == [("bn.mean", "records", 4)]
+
+
+def test_line_claims_no_copies_for_tensors_outside_the_optimizer() -> None:
+    made = make_table([0, 0])
+    tables = StatePart(part="per rank", identity="t", tensors=0, bytes=GIGA, largest={LARGE_TABLES: GIGA})
+    made.describe(dataclasses.replace(described(1, 0), parts=(*parts(0)[:2], tables)))
+    table = made.table(on("a", "a"))
+    assert replica_line(table)[0] == (
+        "state: 3 GB of parameters and optimizer state in 1 shard, with 2 live copies on 1 node; "
+        "per-rank state: 1 GB of other tensors on a rank, with no known replica"
+    )
+    assert table["alone"][0]["kept"] == "nowhere"
 
 
 def test_shard_without_a_replica_is_reported_with_its_size_and_cost() -> None:

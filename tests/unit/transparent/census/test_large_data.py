@@ -11,6 +11,7 @@ import torch
 from keepstep.transparent.snapshot.kinds.classify import reduce_record
 from keepstep.transparent.snapshot.large_data import page_guards
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard
+from keepstep.transparent.tensors.embedding_tables import table_storages
 from keepstep.transparent.tensors.slots import Slots, StorageFlag
 from tests.unit.transparent.snapshot.running import PYTHONS, assert_restorable, record, restore, write_script
 
@@ -158,6 +159,16 @@ def test_write_to_a_large_array_is_seen_by_the_next_capture_of_all_its_tensors(i
     assert not any(assumed for _, assumed in before)
     values[index] = 1
     assert all(new[0] != old[0] for new, old in zip(capture(slots, *tensors), before, strict=True))
+
+
+def test_late_write_to_an_embedding_table_is_seen_without_a_version_counter(monkeypatch):
+    monkeypatch.setattr(page_guards, "_descriptors", lambda pid: None)  # as on a GPU
+    table = torch.zeros(1 << 22)
+    table_storages.add(table.untyped_storage())
+    slots, before = settled(table)
+    table.data[777] = 1
+    ((fingerprint, is_assumed),) = capture(slots, table)
+    assert fingerprint != before[0][0] and not is_assumed
 
 
 def test_memory_that_another_process_can_write_is_assumed_constant():
