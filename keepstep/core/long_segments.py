@@ -158,6 +158,13 @@ class SegmentHistory:
             if seen.total_s < _FORGOTTEN_SHARE * self._elapsed_s:
                 del self._kinds[kind]
 
+    def is_evidence(self, kind: int) -> bool:
+        """Return whether a drill can learn something from the segment of this kind that has just been added.
+
+        A warm-up runs the first rollout, and so leaves a simulator in the very state that the second one needs.
+        """
+        return sum(step > 0 for step in self._steps_like(kind)) > 1
+
     def _steps_like(self, kind: int) -> list[int]:
         """Return the latest steps with such a segment. The first segment counts if it was long enough to hold one."""
         steps = [step for other, seen in self._kinds.items() if are_alike(kind, other) for step in seen.steps]

@@ -193,7 +193,7 @@ class DrillSource:
         stalled_s = 0.0 if tapped is None else tapped.drill.clock.spent_s - self._stall_before_segment_s
         segment = self.timer.end(step, stalled_s)
         kind = None if segment is None else self._history.add(segment)
-        if tapped is not None and kind is not None:
+        if tapped is not None and kind is not None and self._history.is_evidence(kind):
             tapped.segment_kinds.add(kind)
             if tapped.awaited_kind is not None and are_alike(kind, tapped.awaited_kind):
                 tapped.awaited_kind = None

@@ -26,7 +26,7 @@ def make_record(changing=b"step 7"):
         sites=("a/0", "b/1"),
         native=Counter({"threading.Thread": 3}),
     )
-    return CommitRecord(state, route)
+    return CommitRecord(state, route, segment_history="[]")
 
 
 def encode(record):

@@ -115,3 +115,12 @@ def test_a_recording_that_grows_too_large_before_the_rollout_is_dropped(aimed):
     recorder.kept_bytes = 1
     aimed.run([0.1] * 3)
     assert recorder.failure == case.MISSED and not aimed.source._start_packing.called
+
+
+def test_the_rollout_that_follows_that_of_the_warm_up_is_no_evidence(rank):
+    rank.source._tapped = tapped = Mock(segment_kinds=set(), awaited_kind=None)
+    tapped.drill.clock.spent_s = 0.0
+    rank.run([10, 0.1, 0.1, 10])
+    assert not tapped.segment_kinds
+    rank.run([0.1, 0.1, 10])
+    assert tapped.segment_kinds
