@@ -63,7 +63,7 @@ def _hide_wait():
     """The harness holds and paces the job, which must not look like the script's own long steps."""
     hooks = getattr(sys.modules.get("keepstep.transparent.hooks"), "_hooks", None)
     if hooks is not None and hasattr(hooks._observer, "_drills"):
-        hooks._observer._drills.timer.mark_atypical()
+        hooks._observer._drills.timer.is_typical = False
 
 
 def _announce_weights(place, parameters):

@@ -33,7 +33,11 @@ class _Reading(NamedTuple):
 
 
 class SegmentTimer:
-    """Times the segments of a live rank. Create and use it on the training thread."""
+    """Times the segments of a live rank. Create and use it on the training thread.
+
+    Attributes:
+        is_typical: Clear it to keep the running segment from counting as long.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -44,16 +48,12 @@ class SegmentTimer:
         self._ended_s = time.monotonic()
         self._generation: int | None = None
         self._first_timed_step = 0
-        self._is_typical = True
+        self.is_typical = True
 
     def begin(self) -> None:
         """Call when the script gets control."""
         self._began = self._read()
-        self._is_typical = True
-
-    def mark_atypical(self) -> None:
-        """Keep the running segment from counting as long."""
-        self._is_typical = False
+        self.is_typical = True
 
     def end(self, step: int, stalled_s: float) -> TimedSegment | None:
         """End the segment at commit point `step`. Returns None if a recovery may have delayed it.
@@ -83,7 +83,7 @@ class SegmentTimer:
             duration_s=min(duration_s, _MAX_DURATION_FACTOR * active_s),
             own_s=max(0.0, own_s),
             collectives=ended.collectives - began.collectives,
-            is_typical=self._is_typical and ended.compilations == began.compilations,
+            is_typical=self.is_typical and ended.compilations == began.compilations,
         )
 
     def _read(self) -> _Reading:

@@ -189,7 +189,7 @@ class DrillSource:
         tapped = self._tapped
         step = self._session.machine.step_count
         if self._script.collectives.saves.any_retained:  # a drill cannot repeat a save
-            self.timer.mark_atypical()
+            self.timer.is_typical = False
         stalled_s = 0.0 if tapped is None else tapped.drill.clock.spent_s - self._stall_before_segment_s
         segment = self.timer.end(step, stalled_s)
         kind = None if segment is None else self._history.add(segment)
