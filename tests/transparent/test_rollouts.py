@@ -151,7 +151,7 @@ def workers_of(outcome, rank):
 
 def test_colocated_grpo_trains_on_the_rewards_of_its_own_completions(tmp_path, colocated_job):
     plan = [Drills(), Kill(at="sampling"), Kill(at="rewards gathered")]
-    outcome = check_colocated(tmp_path, colocated_job("GRPO", max_steps=18), plan)
+    outcome = check_colocated(tmp_path, colocated_job("GRPO", max_steps=26), plan)
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
     assert len(workers_of(outcome, 0)) == 2, "a survivor restarts only once it has used the lost rollouts"
     assert "sample from vLLM engines of their own" in outcome.console
@@ -182,6 +182,11 @@ def test_colocated_ranks_with_unequal_turns_survive_a_life_cycle(tmp_path, coloc
     assert_labelled_unverified(first)
     assert_labelled_unverified(resumed)
     assert len(workers_of(first, 1)) == 1, "a migration restarts no other rank"
+
+
+def test_colocated_job_survives_the_early_loss_of_a_node(tmp_path, colocated_job):
+    job = dataclasses.replace(colocated_job("GRPO", max_steps=6), ranks=3, nodes=3)
+    check_colocated(tmp_path, job, [Kill(2, ranks=(0,), at="rewards gathered", node=True)])
 
 
 def test_sleeping_engine_trains_unprotected(tmp_path, colocated_job):
