@@ -33,10 +33,11 @@ from keepstep.transparent.snapshot.interpreter.thread_effects import (
     package_of,
     variables_of,
 )
-from keepstep.transparent.snapshot.modules import class_location, is_user_namespace, namespace_of
+from keepstep.transparent.snapshot.modules import class_location, is_user_namespace, namespace_of, per_class
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 PERIOD_CAPTURES = 16
+_MAX_NAMED = 3
 #: Why the script cannot tell that a replacement keeps its own threads of these modules.
 _HARMLESS = {
     "they are Keepstep's, or restored by its loaders and integrations": """keepstep torch.utils.data._utils.pin_memory
@@ -361,12 +362,27 @@ class ThreadSurvey:
         iterables = list(filter(_is_iterable, owners))
         owner = next(iter(iterables or owners), None)
         found = paths(self._root, walker.node, [key] if owner is None else [key, id(owner)])
+        owner_path = found.get(id(owner), found[key])
+        if owner is not None and "<stack " in owner_path:
+            makers = paths(self._root, walker.node, self._makers_of(type(owner)))
+            owner_path = " or ".join(sorted(makers.values())[:_MAX_NAMED]) or owner_path
         return _Place(
             path=found[key],
             owner=None if owner is None else type(owner),
-            owner_path=found.get(id(owner), found[key]),
+            owner_path=owner_path,
             is_iterated=is_iterated or bool(iterables),
         )
+
+    def _makers_of(self, iterator_class: type) -> list[int]:
+        """Return the keys of the objects whose `__iter__` names a class."""
+        name = class_location(iterator_class)[1]
+
+        @per_class
+        def is_maker(cls: type) -> bool:
+            method = class_attribute(cls, "__iter__")
+            return type(method) is FunctionType and name in method.__code__.co_names
+
+        return [id(obj) for obj in cpython.objects_at(array("Q", self._walker.keys())) if is_maker(type(obj))]
 
 
 def _module_of(callback: Any) -> str:

@@ -30,7 +30,7 @@ from types import (
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
+from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of, why_own_may_differ
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,
@@ -458,7 +458,9 @@ class Locals(ObjectKind):
             return reduced(type_name(type(obj)), pkgutil.resolve_name, path)._replace(
                 validity=Validity.PINNED
             )
-        return _kept_callable(obj) if issubclass(type(obj), ctypes._CFuncPtr) else process_local(obj)  # type: ignore[attr-defined]
+        if issubclass(type(obj), ctypes._CFuncPtr):  # type: ignore[attr-defined]
+            return _kept_callable(obj)
+        return process_local(obj)._replace(omission=why_own_may_differ(obj))
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()

@@ -203,6 +203,14 @@ def _read_event(event: Any) -> bool:
     return event._flag._semlock._get_value() > 0  # `is_set` would wait for a lock that other processes share
 
 
+def _write_timer(timer: Any, is_finished: object) -> None:
+    """Cancel the warm-up's timer if the lost rank's had fired or been cancelled."""
+    if is_finished is True:
+        timer.finished.set()
+    elif not timer.is_alive():  # snapshots up to release 0.4.0 lack the field
+        timer.finished.clear()
+
+
 def has_hidden_items(cls: type) -> bool:
     """Return whether `cls` is a tuple that has more fields than items, like `os.stat_result`."""
     counts = namespace_of(cls)
@@ -235,6 +243,8 @@ def _native_fields(base: type) -> dict[str, HeldField]:
         return {
             "is_set": HeldField(_read_event, lambda event, is_set: event.set() if is_set else event.clear())
         }
+    if type_name(base) == "threading.Timer":
+        return {"<finished>": HeldField(lambda timer: timer.finished.is_set() or EMPTY, _write_timer)}
     if has_hidden_items(base):
         hidden = range(variables["n_sequence_fields"], variables["n_fields"])
         return {f"<field {index}>": _hidden_item(index) for index in hidden}

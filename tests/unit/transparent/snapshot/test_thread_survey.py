@@ -2,11 +2,19 @@
 
 import ast
 import shutil
+import sys
 import textwrap
 
 import pytest
 
-from tests.unit.transparent.snapshot.running import SCRIPTS, record, restore, write_script
+from tests.unit.transparent.snapshot.running import (
+    PYTHONS,
+    SCRIPTS,
+    assert_restorable,
+    record,
+    restore,
+    write_script,
+)
 
 PRELUDE = """
 import concurrent.futures, logging.handlers, multiprocessing.pool, os, queue, sys, threading, time
@@ -97,19 +105,21 @@ def write(folder, source):
     return write_script(folder, PRELUDE + textwrap.dedent(source))
 
 
-def run_cases(folder, sources, imports=""):
+def run_cases(folder, sources, imports="", python=sys.executable):
     """Return the problems and the omissions of a capture after each source."""
     cases = [
         CASE.format(name=name, source=textwrap.indent(source, " " * 8)) for name, source in sources.items()
     ]
-    record(write(folder, f"{imports}{''.join(cases)}report(None)"), folder)
+    record(write(folder, f"{imports}{''.join(cases)}report(None)"), folder, python)
     return {name: ast.literal_eval((folder / name).read_text()) for name in sources}
 
 
-@pytest.fixture(scope="module")
-def found(tmp_path_factory):
+@pytest.fixture(scope="module", params=PYTHONS)
+def found(request, tmp_path_factory):
     sources = {name: source for name, (source, _) in (PREFETCHERS | CHANGERS).items()}
-    return run_cases(tmp_path_factory.mktemp("threads"), sources | UNCOPYABLE | HARMLESS)
+    return run_cases(
+        tmp_path_factory.mktemp("threads"), sources | UNCOPYABLE | HARMLESS, python=request.param
+    )
 
 
 @pytest.mark.parametrize("name", PREFETCHERS)
@@ -198,6 +208,30 @@ def test_a_logger_empties_its_restored_queue(tmp_path):
     assert restore(script, tmp_path)[0]["outcome"] == "False"
 
 
+def test_an_iterator_without_a_variable_is_reported_by_its_loader(tmp_path):
+    source = """
+        class Loader:
+            def __iter__(self):
+                return background.Subclass(range(9))
+        loader = Loader()
+        for batch in loader:
+            report(capture()[0])
+    """
+    assert record(write(tmp_path, source), tmp_path)["outcome"].startswith("['loader: this Subclass")
+
+
+def test_a_restore_cancels_a_timer_that_the_rank_had_cancelled(tmp_path):
+    source = """
+        watchdog = threading.Timer(600, os.abort)
+        watchdog.start()
+        if "record" in sys.argv:
+            watchdog.cancel()
+        commit()
+        report(watchdog.finished.is_set())
+    """
+    assert_restorable(write(tmp_path, source), tmp_path)
+
+
 def test_a_survey_keeps_no_variable_of_a_thread_alive(tmp_path):
     source = """
         import weakref
@@ -221,6 +255,10 @@ def test_real_libraries_are_told_apart(tmp_path):
         "prefetcher": loader.format("Prefetcher(nodes.IterableWrapper(range(99)), 2)"),
         "mapper": loader.format("ParallelMapper(nodes.IterableWrapper(range(99)), abs, 2)"),
         "tensor": "held = torch.ones(2); background.later(background.halve, held)",
+        "store": "held = torch.distributed.HashStore()",
+        "custom class": "held = torch.classes.profiling._ScriptProfile()",
+        "packed weights": "held = torch.ao.nn.quantized.dynamic.Linear(2, 2)",
+        "pipe": "held = __import__('multiprocess').Pipe()[0]",
         "tqdm": "held = tqdm.tqdm(range(9))",
         "rich": "held = rich.progress.Progress(); held.start()",
         "fsspec": "held = bool(fsspec.asyn.get_loop())",
@@ -229,4 +267,7 @@ def test_real_libraries_are_told_apart(tmp_path):
     for name in ("prefetcher", "mapper"):
         assert found[name][0][0].startswith("held: this Loader of torchdata prefetches"), found
     assert found["tensor"][1][0].startswith("held: a thread of background")
-    assert [found[name] for name in ("tqdm", "rich", "fsspec")] == [([], [])] * 3
+    assert [found[name] for name in ("tqdm", "rich", "fsspec", "packed weights")] == [([], [])] * 4
+    for name in ("store", "custom class"):
+        assert found[name][1][0].startswith("held: the contents of this"), found[name]
+    assert "has state in another process" in found["pipe"][0][0]
