@@ -142,6 +142,13 @@ class HeapWalker:
         entry = self._entries.get(id(obj))
         return entry.kind if entry is not None and entry.type_address == id(type(obj)) else None
 
+    def instances(self, is_wanted: Callable[[type], bool]) -> list[Any]:
+        """Return the objects of the wanted classes. Call it while the result of the walk is alive."""
+        classes = cpython.objects_at(array("Q", {entry.type_address for entry in self._entries.values()}))
+        wanted = {id(cls) for cls in classes if is_wanted(cls)}
+        keys = [key for key, entry in self._entries.items() if entry.type_address in wanted]
+        return cpython.objects_at(array("Q", keys))
+
     def tensors_born_after(self, number: int) -> list[int]:
         return [key for key, entry in self._entries.items() if entry.kind == "tensor" and entry.born > number]
 

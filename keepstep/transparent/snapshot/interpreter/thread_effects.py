@@ -48,8 +48,15 @@ _CHANGES: dict[type, frozenset[str]] = {
     set: frozenset({_IN_PLACE, "add", "update", "discard", "remove", "clear"}),
     **dict.fromkeys((list, deque, bytearray), _FILLS | {_SET_ITEM, _IN_PLACE, "sort", "reverse"}),
 }
-_NUMERIC_TYPES = {"torch.Tensor", "numpy.ndarray", "torch.nn.modules.module.Module"}
-_NUMERIC_CHANGES = {_SET_ITEM, _IN_PLACE, f"{_ASSIGN}data", "fill", "load_state_dict"}
+_NUMERIC_TYPES = {
+    "torch.Tensor",
+    "numpy.ndarray",
+    "torch.nn.modules.module.Module",
+    "torch.optim.optimizer.Optimizer",
+    "torch.optim.lr_scheduler.LRScheduler",
+}
+_NUMERIC_CHANGES = {_SET_ITEM, _IN_PLACE, f"{_ASSIGN}data", "fill", "load_state_dict", "step"}
+_TORCH_DRAWS = ("rand", "bernoulli", "multinomial", "normal")
 _GENERATOR_TYPES = {
     type_name(_random.Random),
     "numpy.random.mtrand.RandomState",
@@ -86,14 +93,33 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     return variables
 
 
+def _lines_that_keep_errors(instructions: list[dis.Instruction]) -> set[int | None]:
+    """Return the lines of handlers that use their exception. Handing an error to the script is no change of state."""
+    lines = set()
+    caught = None
+    for test, op in zip(instructions, instructions[2:], strict=False):
+        names = op.argval if type(op.argval) is tuple else (op.argval,)
+        if test.opname == "CHECK_EXC_MATCH" and op.opname == "STORE_FAST":
+            caught = op.argval
+        elif op.opname == "DELETE_FAST":
+            caught = None
+        elif op.opname.startswith("LOAD_FAST") and caught in names and op.positions:
+            lines.add(op.positions.lineno)
+    return lines
+
+
 @functools.lru_cache(maxsize=1024)
 def _actions_in(code: CodeType) -> dict[str, set[str]]:
     """Return what `code` does, by the last name of each receiver: `self.queues[0].put` is a "put" on "queues"."""
     actions: dict[str, set[str]] = defaultdict(set)
     last_names: dict[object, str] = {}  # by where an expression starts in the source
-    private = set()
-    for previous, op in itertools.pairwise(dis.get_instructions(code)):
+    private = set()  # variables whose containers the code makes itself
+    instructions = [op for op in dis.get_instructions(code) if op.opname not in ("EXTENDED_ARG", "NOT_TAKEN")]
+    error_lines = _lines_that_keep_errors(instructions)
+    for previous, op in itertools.pairwise(instructions):
         at = op.positions
+        if at and at.lineno in error_lines:
+            continue
         start = (at.lineno, at.col_offset) if at and at.col_offset is not None else op.offset
         receiver = last_names.get(start, _UNKNOWN)
         # Since Python 3.13 an instruction may have two variables. Its position is that of the first.
@@ -204,6 +230,8 @@ class ThreadEffects:
             return True
         if _base_names(cls) & _NUMERIC_TYPES and any(map(_changes_elements, actions)):
             return True
+        if "setattr" in self._actions[_GLOBALS] and _attributes_of(obj) and cls is not FunctionType:
+            return True
         if any(action.startswith(_ASSIGN) for action in self._actions_on(obj, without="self")):
             return True
         assigned = {action.removeprefix(_ASSIGN) for action in actions if action.startswith(_ASSIGN)}
@@ -213,7 +241,11 @@ class ThreadEffects:
         """Return whether `obj` is an iterator that the thread takes items from, and not the thread's owner or a file."""
         if "self" in self._names[id(obj)] or issubclass(type(obj), io.IOBase):
             return False
-        return _ITERATE in self._actions[_GLOBALS] and is_iterator(obj)
+        return self.iterates() and is_iterator(obj)
+
+    def iterates(self) -> bool:
+        """Return whether the thread's code has a `for` loop or calls `next`."""
+        return _ITERATE in self._actions[_GLOBALS]
 
     def fills(self, obj: object) -> bool:
         """Return whether the thread's code adds to the queue or list `obj` by name."""
@@ -292,12 +324,17 @@ class ThreadEffects:
                 self._packages.add(package_of(frame.f_globals))
                 self._read_frame(frame)
         elif issubclass(cls, ModuleType):
-            namespace = namespace_of(obj)
-            if self._follows(namespace) or namespace.get("__name__") in _MODULES_WITH_GENERATORS:
-                for name in self._actions_on(obj) & namespace.keys():
-                    self._reach(namespace.get(name), name, is_callback=False)
+            self._expand_module(namespace_of(obj), self._actions_on(obj))
         elif id(obj) not in self._assigned:
             self._expand_instance(obj)
+
+    def _expand_module(self, namespace: dict[str, Any], actions: set[str]) -> None:
+        module = namespace.get("__name__")
+        if self._follows(namespace) or module in _MODULES_WITH_GENERATORS:
+            for name in actions & namespace.keys():
+                self._reach(namespace.get(name), name, is_callback=False)
+        elif module == "torch" and any(action.startswith(_TORCH_DRAWS) for action in actions):
+            self._reach(namespace.get("default_generator"), _ITEM)
 
     def _call_method(self, owner: object, method: str) -> None:
         self._actions[f"<owner of {method}>"].add(method)
@@ -326,8 +363,11 @@ class ThreadEffects:
         # An item or an argument gets its name only at run time. For any other object, `file.write` must not lead to
         # a `write` of its own, which the script calls.
         is_anonymous = _ITEM in names and "self" not in names
-        for name in (possible if is_anonymous else named) | {"__call__"}:
-            method = class_attribute(cls, name)
+        called = (possible if is_anonymous else named) | {"__call__"}
+        # Those of all bases count, because a method may call `super()`.
+        for method in [
+            found[name] for found in map(namespace_of, cls.__mro__) for name in called & found.keys()
+        ]:
             method = method.fget if type(method) is property else method
             method = method.__func__ if type(method) in (staticmethod, classmethod) else method
             if type(method) is FunctionType:

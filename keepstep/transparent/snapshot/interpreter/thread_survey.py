@@ -7,6 +7,7 @@ may change any other captured object is an omission.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import inspect
@@ -16,6 +17,7 @@ import sys
 import threading
 import weakref
 from array import array
+from collections import deque
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from types import CodeType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
@@ -33,7 +35,12 @@ from keepstep.transparent.snapshot.interpreter.thread_effects import (
     package_of,
     variables_of,
 )
-from keepstep.transparent.snapshot.modules import class_location, is_user_namespace, namespace_of, per_class
+from keepstep.transparent.snapshot.modules import (
+    class_location,
+    is_user_namespace,
+    namespace_of,
+    type_name,
+)
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 PERIOD_CAPTURES = 16
@@ -58,6 +65,8 @@ _POOL_MODULES = ("concurrent.futures.thread", "multiprocessing.pool")
 _FIX = "Use a torch.utils.data.DataLoader with num_workers > 0 instead."
 _CHANGE_FIX = "If the training depends on it, change it in the training loop instead"
 _FIXES = {"monai": "Use monai.data.DataLoader with num_workers > 0 instead."}
+
+_VIEW_TYPES = ("numpy.ndarray", "torch.Tensor", "torch.nn.parameter.Parameter")
 
 
 @functools.cache
@@ -91,6 +100,17 @@ def _has_queued_items(thread: threading.Thread) -> bool:
     return any(
         issubclass(type(part), queue.Queue) and part._qsize() for part in namespace_of(thread).values()
     )
+
+
+def _memory_of(obj: Any) -> int | None:
+    """Return a number that is equal for the plain tensors, or the arrays, that view the same memory."""
+    name = type_name(type(obj))
+    if name == "numpy.ndarray":
+        return id(obj if obj.base is None else obj.base)
+    if name in _VIEW_TYPES:
+        with contextlib.suppress(RuntimeError):  # a sparse tensor has no storage
+            return obj.untyped_storage().data_ptr()
+    return None
 
 
 def _is_iterable(obj: object) -> bool:
@@ -209,7 +229,7 @@ class ThreadSurvey:
         keys = self._walker.keys()
         if isinstance(holder, int):
             return holder in keys
-        return any(type(obj) is holder for obj in cpython.objects_at(array("Q", keys)))
+        return bool(self._walker.instances(lambda cls: cls is holder))
 
     def _running(
         self,
@@ -262,6 +282,7 @@ class ThreadSurvey:
         # The script can read the attributes of a thread that it holds, although they have no nodes.
         exposed = {id(thread), *map(id, list(namespace_of(thread).values()))} if kind_at(thread) else set()
         queues = [_queue_in(subject.frames, method) for method in (queue.Queue.put, queue.Queue.get)]
+        views: dict[int | None, object] = {}
         for obj in (*queues, *subject.effects.objects.values()):
             is_captured = kind_at(obj) not in (None, "named", "local")
             # A generator is process-local while it runs.
@@ -270,6 +291,12 @@ class ThreadSurvey:
                     subject.shared.append((obj, id(obj)))
             elif obj is not None and id(obj) in exposed:
                 subject.shared.append((obj, id(thread)))
+            elif subject.frames and (memory := _memory_of(obj)) and subject.effects.may_change(obj):
+                views[memory] = obj
+        # The thread's own tensor may be a view of the script's, as those of a `state_dict()` are.
+        for obj in self._walker.instances(lambda cls: type_name(cls) in _VIEW_TYPES) if views else ():
+            if (memory := _memory_of(obj)) in views:
+                subject.shared.append((views.pop(memory), id(obj)))
 
     def _judge(self, subjects: dict[int, _Subject], from_setup: Collection[threading.Thread]) -> None:
         for subject in subjects.values():
@@ -300,11 +327,8 @@ class ThreadSurvey:
             is_queue = issubclass(type(obj), queue.Queue)
             has_delivered = obj.unfinished_tasks > 0 if is_queue else effects.notifies()
             place = self._place(subject, obj, key)
-            if (
-                iterators
-                or (place.is_iterated and (is_queue or has_delivered))
-                or (has_delivered and not takes_requests)
-            ):
+            is_buffer = is_queue or has_delivered or (type(obj) is deque and effects.iterates())
+            if iterators or (place.is_iterated and is_buffer) or (has_delivered and not takes_requests):
                 problem = _problem(subject, place)
                 if not any(frame.f_globals.get("__name__") in _POOL_MODULES for frame in subject.frames):
                     self._lasting[problem] = place.owner or key
@@ -377,12 +401,11 @@ class ThreadSurvey:
         """Return the keys of the objects whose `__iter__` names a class."""
         name = class_location(iterator_class)[1]
 
-        @per_class
         def is_maker(cls: type) -> bool:
             method = class_attribute(cls, "__iter__")
             return type(method) is FunctionType and name in method.__code__.co_names
 
-        return [id(obj) for obj in cpython.objects_at(array("Q", self._walker.keys())) if is_maker(type(obj))]
+        return list(map(id, self._walker.instances(is_maker)))
 
 
 def _module_of(callback: Any) -> str:

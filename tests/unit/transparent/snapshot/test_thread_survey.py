@@ -16,6 +16,8 @@ from tests.unit.transparent.snapshot.running import (
     write_script,
 )
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import concurrent.futures, logging.handlers, multiprocessing.pool, os, queue, sys, threading, time
 sys.path.insert(0, os.path.abspath("site-packages"))
@@ -67,6 +69,7 @@ PREFETCHERS = {
     "empty queue": ("held = background.Slow(); held.get()", "Slow"),
     "started late": ("[capture() for _ in range(3)]; held = background.Slow(); held.get()", "Slow"),
     "condition": ("held = background.WithCondition()", "WithCondition"),
+    "polling": ("held = background.Polling()", "Polling"),
     "no queue": ("held = background.OneAhead()", "OneAhead"),
     "event loop": ("held = background.InEventLoop(); held.get()", "InEventLoop"),
 }
@@ -78,6 +81,7 @@ UNCOPYABLE = {
 }
 CHANGERS = {
     "dict": ("held = {'rate': 1}; background.later(background.decay, held)", "held"),
+    "setattr": ("held = logging.Filter(); background.later(background.assign, held, 'name')", "held"),
     "callback": ("held = []; background.later(held.append, 1)", "held"),
     "timer": ("held = {}; threading.Timer(600, lambda: held.update(stop=True)).start()", "held"),
     "timer and event": ("held = threading.Event(); threading.Timer(600, held.set).start()", "held"),
@@ -171,8 +175,8 @@ def test_a_prefetcher_is_a_problem_for_as_long_as_the_script_holds_it(tmp_path, 
     ("target", "pause_s"),
     [
         ("background.fill_after", 0.5),
-        pytest.param("background.fill_after", 600, marks=pytest.mark.slow),
-        pytest.param("lambda *args: background.fill_after(*args)", 600, marks=pytest.mark.slow),
+        ("background.fill_after", 600),
+        ("lambda *args: background.fill_after(*args)", 600),
     ],
 )
 def test_a_warm_ups_thread_ends_before_the_restore_or_is_named(tmp_path, target, pause_s):
@@ -247,7 +251,6 @@ def test_a_survey_keeps_no_variable_of_a_thread_alive(tmp_path):
     assert record(write(tmp_path, source), tmp_path)["outcome"] == "None"
 
 
-@pytest.mark.slow
 def test_real_libraries_are_told_apart(tmp_path):
     imports = "import fsspec.asyn, rich.progress, torch, tqdm\nfrom torchdata import nodes\n"
     loader = "held = nodes.Loader(nodes.{}); batches = iter(held); next(batches)"
@@ -255,6 +258,7 @@ def test_real_libraries_are_told_apart(tmp_path):
         "prefetcher": loader.format("Prefetcher(nodes.IterableWrapper(range(99)), 2)"),
         "mapper": loader.format("ParallelMapper(nodes.IterableWrapper(range(99)), abs, 2)"),
         "tensor": "held = torch.ones(2); background.later(background.halve, held)",
+        "view": "held = torch.ones(2); background.later(background.halve, held.detach())",
         "store": "held = torch.distributed.HashStore()",
         "custom class": "held = torch.classes.profiling._ScriptProfile()",
         "packed weights": "held = torch.ao.nn.quantized.dynamic.Linear(2, 2)",
@@ -266,7 +270,8 @@ def test_real_libraries_are_told_apart(tmp_path):
     found = run_cases(tmp_path, sources, imports)
     for name in ("prefetcher", "mapper"):
         assert found[name][0][0].startswith("held: this Loader of torchdata prefetches"), found
-    assert found["tensor"][1][0].startswith("held: a thread of background")
+    for name in ("tensor", "view"):
+        assert found[name][1][0].startswith("held: a thread of background")
     assert [found[name] for name in ("tqdm", "rich", "fsspec", "packed weights")] == [([], [])] * 4
     for name in ("store", "custom class"):
         assert found[name][1][0].startswith("held: the contents of this"), found[name]

@@ -78,6 +78,20 @@ class WithCondition:
                 self.changed.notify_all()
 
 
+class Polling:
+    def __init__(self):
+        self.ready = collections.deque()
+        start(self.poll)
+
+    def poll(self):
+        for batch in range(100):
+            self.ready.append(batch)
+            time.sleep(600)
+
+    def __next__(self):
+        return self.ready.popleft()
+
+
 class OneAhead:
     def __init__(self):
         self.source = iter(range(100))
@@ -108,6 +122,7 @@ class Logger:
     def __init__(self, size=0):
         self.tags = {"run": ["a"]}
         self.count = 0
+        self.error = None
         self.records = queue.Queue(size)
         start(self.drain)
 
@@ -117,7 +132,10 @@ class Logger:
 
     def drain(self):
         while True:
-            self.send(self.records.get())
+            try:
+                self.send(self.records.get())
+            except OSError as error:
+                self.error = error
             self.records.task_done()
 
     def send(self, pause_s):
@@ -151,6 +169,10 @@ def later(function, *args):
 
 def decay(settings):
     settings["rate"] /= 2
+
+
+def assign(settings, name):
+    setattr(settings, name, 1)
 
 
 def halve(weights):
