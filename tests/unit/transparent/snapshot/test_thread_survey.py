@@ -30,7 +30,7 @@ def settle():
     while quiet < 3:
         time.sleep(0.002)
         try:
-            states = [open(f"/proc/self/task/{task}/stat").read().split()[2] for task in os.listdir("/proc/self/task")]
+            states = [open(f"/proc/self/task/{task}/stat").read().rpartition(")")[2][1] for task in os.listdir("/proc/self/task")]
         except OSError:
             continue
         quiet = quiet + 1 if states.count("S") == len(states) - 1 else 0
@@ -114,7 +114,9 @@ def run_cases(folder, sources, imports="", python=sys.executable):
     cases = [
         CASE.format(name=name, source=textwrap.indent(source, " " * 8)) for name, source in sources.items()
     ]
-    record(write(folder, f"{imports}{''.join(cases)}report(None)"), folder, python)
+    # Each is compiled by itself, because a capture analyzes all the code of its frame.
+    script = "".join(f"exec({case!r})\n" for case in cases)
+    record(write(folder, f"{imports}{script}report(None)"), folder, python)
     return {name: ast.literal_eval((folder / name).read_text()) for name in sources}
 
 
