@@ -40,9 +40,10 @@ from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import fall_back_to_pickling
+from keepstep.transparent.snapshot.kinds.namespaces import holds_script_variables
 from keepstep.transparent.snapshot.kinds.referents import write_held
 from keepstep.transparent.snapshot.kinds.torch_fields import in_restore_order
-from keepstep.transparent.snapshot.modules import UserModules, is_user_module, load, namespace_of
+from keepstep.transparent.snapshot.modules import UserModules, is_user_module, load, module_of, namespace_of
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.type_rules import standard_rules
@@ -354,6 +355,11 @@ class Heap:
         }
         if frames:
             roots["__main__"] = frames[0].f_globals
+        for frame in frames:
+            namespace = frame.f_globals
+            is_unimported = namespace is not frames[0].f_globals and module_of(namespace) is None
+            if is_unimported and holds_script_variables(namespace, frame.f_code.co_filename):
+                roots[f"<globals of {frame.f_code.co_name}()>"] = namespace
         roots |= self._stack.read(frames) | self._threads.read() | {_EXTRA: extra} | self._process.capture()
         for module, name in sorted(self.adopted):
             roots[f"{ADOPTED}{module}:{name}"] = read_adopted(module, name)

@@ -28,7 +28,8 @@ _module_name, _qualified_name = vars(type)["__module__"].__get__, vars(type)["__
 
 
 @functools.cache
-def _is_user_file(path: str) -> bool:
+def is_user_file(path: str) -> bool:
+    """Return whether `path` is a source file outside the standard library and the installed packages."""
     # In this order, since resolving the path of every library's module is slow in a sandbox or on a file server.
     return origin_of(path) is CodeOrigin.SCRIPT and os.path.realpath(path).endswith(".py")
 
@@ -45,7 +46,7 @@ def is_user_namespace(namespace: dict[str, Any]) -> bool:
         return False
     if name == "__main__":
         return True
-    return type(path) is str and name.partition(".")[0] not in _LIBRARIES and _is_user_file(path)
+    return type(path) is str and name.partition(".")[0] not in _LIBRARIES and is_user_file(path)
 
 
 def library_of(namespace: dict[str, Any]) -> str | None:

@@ -358,7 +358,7 @@ class HeapWalker:
         if validity is Validity.PINNED:
             entry.pinned, entry.pins = True, (obj, description.children, description.held)
         elif validity in (Validity.LIFETIME, Validity.ATTRIBUTES):
-            entry.pins = description.children
+            entry.pins = description.children, description.held
             if type(obj).__weakrefoffset__:
                 entry.token = _reference_to(obj)
                 entry.delay_batching(self.number, has_changed=changed)

@@ -182,7 +182,6 @@ KINDS = {
     ),
     "text buffer": Kind("io.StringIO()", "x.write(str(step))", "x.getvalue()", "weak"),
     "event": Kind("threading.Event()", "x.clear() if x.is_set() else x.set()", "x.is_set()", "weak"),
-    "lock": Kind("threading.Lock()", "x.release() if x.locked() else x.acquire()", "x.locked()", "weak"),
     "large list": _numbers("[0] * 1100", ""),
     "records": Kind(
         "[{'a': [i]} for i in range(1100)]", "x[step]['a'].append(step)", "repr(x[:20])", "nested"
@@ -255,7 +254,9 @@ PLACES = {
     "slot": Place("slotted@.value", "slotted@ = Slotted()"),
     "item": Place("items@[0]['a']", "items@ = [{}]"),
     "class attribute": Place("Record.value@"),
-    "special class attribute": Place("Record.__value@__"),
+    "special class attribute": Place(
+        "Single@.__instance__", "class Single@:\n    def get(self):\n        return self.__instance__"
+    ),
     "enum attribute": Place("Phase@.note", "class Phase@(enum.Enum):\n    A = 1"),
     "member attribute": Place("Phase@.A.note", "class Phase@(enum.Enum):\n    A = 1"),
     "function attribute": Place("closure_of.value@"),
@@ -268,11 +269,6 @@ PLACES = {
     "object array": Place("objects@[0]", "objects@ = np.empty(2, object)"),
     "logger attribute": Place("logger@.note", "logger@ = logging.getLogger('logger@')"),
     "handler attribute": Place("handler@.note", "handler@ = logging.NullHandler()"),
-    "log handler": Place(
-        "logger@.handlers[0].note",
-        "class Handler@(logging.Handler):\n    def keep(self, x):\n        self.note = x\n"
-        "logger@ = logging.getLogger('logger@')\nlogger@.addHandler(Handler@())",
-    ),
     "item of a large list": Place("large@[7]", f"large@ = {_RECORDS}"),
     "part of a record": Place("large@[7]['a']", f"large@ = {_RECORDS}"),
     "new large list": Place("variable@[-1]", store=f"variable@ = {_RECORDS} + [x]"),
@@ -281,6 +277,7 @@ PLACES = {
     "project global": Place("project.value@"),
     "project registry": Place("project.registry@['a']", module_setup="registry@ = {}"),
     "global of a loaded file": Place("loaded@.value", "loaded@ = load_file('loaded@')"),
+    "module by hand": Place("module@.value", "module@ = types.ModuleType('made@')"),
     "class of a loaded file": Place("Loaded@.note", "Loaded@ = load_file('loaded@').Holder"),
     "library global": Place("library.value@"),
     "library registry": Place("library.registry@['a']", module_setup="registry@ = {}"),

@@ -10,15 +10,16 @@ from typing import Any, NamedTuple
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
 from keepstep.transparent.snapshot.images.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
+from keepstep.transparent.snapshot.large_data.parts import CHUNK_POSITIONS
 from keepstep.transparent.snapshot.stored_names import current_location, current_name
 
 DIGEST_BYTES = 16
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
 #: Version 2, of release 0.3.0, lacks some fields of process-local objects.
-VERSION = 3
+#: Version 3, of release 0.4.0, lacks memory maps, the inner parts of pools, and the state of code in no module.
+VERSION = 4
 #: The `meta` of a memoryview that is process-local in snapshots without memory maps.
 ONCE_LOCAL = "once local"
-_HELD_SINCE_VERSION_3 = frozenset({"<collectives>", "<position>", "<schedule>", "<trace handler>"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,19 +154,11 @@ def without_roots(image: Image, labels: Collection[str]) -> Image:
 
 def in_version_of(own: Image, image: Image) -> Image:
     """Return `own` as the release that wrote `image` would have captured it, so that the two can be matched."""
-    if image.header.memory_maps is None:
-        views = {
-            key: HeapNode("local", node.name, None, [], node.born, None)
-            for key, node in own.table.items()
-            if node.meta == ONCE_LOCAL
-        }
-        own = without_roots(replace(own, table=own.table | views), ()) if views else own
     if image.header.version == VERSION:
         return own
-    if image.header.version == 2:
-        return without_roots(
-            replace(own, table={key: _in_version_2(node) for key, node in own.table.items()}), ()
-        )
+    own = _without_newer_fields(own, image)
+    if image.header.version > 1:
+        return own
     local = {node.name for node in image.table.values() if node.kind == "local"}
     table = {}
     for key, node in own.table.items():
@@ -177,11 +170,25 @@ def in_version_of(own: Image, image: Image) -> Image:
     return without_roots(replace(own, table=table), ())
 
 
-def _in_version_2(node: HeapNode) -> HeapNode:
-    if node.kind != "local" or not node.held:
-        return node
-    held = {name: child for name, child in node.held.items() if name not in _HELD_SINCE_VERSION_3}
-    return node._replace(held=held or None)
+def _without_newer_fields(own: Image, image: Image) -> Image:
+    stored = {(node.name, name) for node in image.table.values() for name in node.held or ()}
+    table = dict(own.table)
+    for key, node in own.table.items():
+        if node.meta == ONCE_LOCAL:
+            table[key] = HeapNode("local", node.name, None, [], node.born, None)
+        elif node.held and node.kind in ("class", "local", "variables"):
+            # Of a class or a module, only special names and labels are new.
+            new_names = {name for name in node.held if node.kind == "local" or name.endswith(("__", ">"))}
+            held = {
+                name: child
+                for name, child in node.held.items()
+                if name not in new_names or (node.name, name) in stored
+            }
+            table[key] = node._replace(held=held or None)
+    aliases = tuple(
+        (key, pool, position) for key, pool, position in own.header.aliases if position < CHUNK_POSITIONS
+    )
+    return without_roots(replace(own, table=table, header=own.header._replace(aliases=aliases)), ())
 
 
 def _with_current_names(node: HeapNode) -> HeapNode:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import re
 from collections.abc import Iterator
+from itertools import pairwise
 from types import CodeType
 
 from keepstep.transparent.cpython import FramePosition
@@ -60,6 +61,23 @@ def _globals_read(
     return names
 
 
+def _read_through_module(code: CodeType) -> set[str]:
+    """Return all attribute names and strings of a script that uses `sys.modules[__name__]`, or else nothing."""
+    codes = [code]
+    for outer in codes:
+        codes += [inner for inner in outer.co_consts if type(inner) is CodeType]
+    users = [inner for inner in codes if "modules" in inner.co_names]
+    operands = [op.argval for inner in users for op in dis.get_instructions(inner) if type(op.argval) is str]
+    if {("modules", "__name__"), ("modules", "__main__")}.isdisjoint(pairwise(operands)):
+        return set()
+    return {
+        op.argval
+        for inner in codes
+        for op in dis.get_instructions(inner)
+        if op.opname in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST") and type(op.argval) is str
+    }
+
+
 def live_names(code: CodeType, at: FramePosition) -> frozenset[str]:
     """Return the variables that may be read after `at` before they are assigned.
 
@@ -92,5 +110,5 @@ def live_names(code: CodeType, at: FramePosition) -> frozenset[str]:
             changed, live[index] = changed or before != live[index], before
     names = {name for name, bit in bits.items() if live[at.index] & bit}
     if is_module:
-        names |= _globals_read(code, skip_comprehensions=True, nested_only=True)
+        names |= _globals_read(code, skip_comprehensions=True, nested_only=True) | _read_through_module(code)
     return frozenset(names)

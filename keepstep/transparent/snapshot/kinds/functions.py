@@ -19,11 +19,11 @@ from keepstep.transparent.snapshot.kinds.base import (
     by_name,
     process_local,
 )
+from keepstep.transparent.snapshot.kinds.kept_functions import describe_unimported, describe_wrapper
 from keepstep.transparent.snapshot.modules import find, load, module_of
 from keepstep.transparent.snapshot.rules import UncopyableError
 
-# The closures of these packages hold the process's machinery, and none of the script's state.
-_PROCESS_LOCAL_CODE = ("keepstep.", "torch._dynamo.", "torch._inductor.", "torch._functorch.")
+_WRAPPING_PACKAGES = ("torch._dynamo.", "torch._inductor.", "torch._functorch.")
 
 
 def _module(namespace: dict[str, Any], capture: CaptureContext) -> str | None:
@@ -42,8 +42,12 @@ class Functions(ObjectKind):
         found = find(*location) is obj
         is_users = module is not None and capture.is_users(obj.__globals__)
         if found and not is_users:
-            return by_name(*location)
-        if module is None or module.startswith(_PROCESS_LOCAL_CODE):
+            return by_name(*location)  # the census watches its state
+        if module is None:
+            return describe_unimported(obj)
+        if module.startswith(_WRAPPING_PACKAGES):
+            return describe_wrapper(obj)
+        if module.startswith("keepstep."):  # its closure has none of the script's state
             return process_local(obj, code.co_qualname)
         # A large project has thousands of functions, whose code a replacement can import.
         importable = found and obj.__module__ != "__main__" and obj.__closure__ is None
@@ -71,6 +75,8 @@ class Functions(ObjectKind):
         code, closure = restore.values(node.children[:2])
         if code is None and existing is None:
             existing = load(declared_module, qualname)
+        if name == "<lambda>" and existing is not None and code not in (None, existing.__code__):
+            existing = None  # the node's name fits all lambdas on one line
         if existing is not None and cpython.same_items(existing.__closure__ or (), list(closure or ())):
             return existing
         function = FunctionType(code, restore.globals_of(module), name, closure=closure)

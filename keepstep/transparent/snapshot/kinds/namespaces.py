@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import abc
 import ctypes
 import enum
 import gc
+import os
 import re
 import sys
 from collections import namedtuple
 from collections.abc import Sequence
-from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from keepstep.transparent.cpython import EMPTY
@@ -29,16 +31,30 @@ from keepstep.transparent.snapshot.modules import (
     find,
     find_class,
     is_defined_in_c,
+    is_user_file,
+    is_user_namespace,
     load,
     module_of,
     namespace_of,
 )
 
+#: In `HeapNode.held`: the globals of a function or module that cannot be imported.
+GLOBALS = "<globals>"
+_DATA = "<data>"  # in `HeapNode.held`: the variables of a class whose code is not captured
+# The names of nodes start with these. The space tells them from the name of a module.
 _CLASS = "class "
-# The interpreter's own names, and the globals that torch.compile adds to the modules of compiled functions.
-_FOREIGN_NAME = re.compile(
-    r"__\w+__$|_abc_impl$|__(compiled_fn|resume_at|import_|builtins_dict|gen_rand|_)|.*_\d{9,}_c\d+"
+_CLASS_DATA = "class data of "
+_FILE = "file "
+_COMPILER_NAME = re.compile(r"__(compiled_fn|resume_at|import_|builtins_dict|gen_rand|_)|.*_\d{9,}_c\d+")
+_SPECIAL_NAME = re.compile(r"__\w+__$")
+# The names that Python reserves, and the globals that torch.compile adds to the modules of compiled functions.
+_FOREIGN_NAME = re.compile(f"{_SPECIAL_NAME.pattern}|_abc_impl$|{_COMPILER_NAME.pattern}")
+# These special names describe a module or class. Scripts use others for state, such as `__instance__`.
+_DEFINING_NAME = re.compile(
+    r"__(name|qualname|module|doc|package|loader|spec|file|cached|path|builtins|warningregistry|all|slots|match_args"
+    r"|abstractmethods|parameters|orig_bases|signature|\w*annotat\w+|(dataclass|pydantic|attrs)_\w+)__$"
 )
+_ENUM_NAME = re.compile(r"_\w+_$")
 _CTYPES_FIELD = type(vars(type("_Sample", (ctypes.Structure,), {"_fields_": [("x", ctypes.c_int)]}))["x"])
 _DESCRIPTORS = (
     staticmethod,
@@ -83,25 +99,110 @@ def _class_descriptors(namespace: Any) -> dict[str, Any]:
     }
 
 
+def _special_variables(namespace: Any) -> dict[str, Any]:
+    """Return the data that has a special name, but is not the interpreter's."""
+    return {
+        name: value
+        for name, value in list(namespace.items())
+        if type(name) is str
+        and name[-2:] == "__"
+        and _SPECIAL_NAME.match(name)
+        and not (_DEFINING_NAME.match(name) or _COMPILER_NAME.match(name) or _is_code(value))
+    }
+
+
+def _special_class_variables(namespace: Any) -> dict[str, Any]:
+    """Return those that the class's methods name. Libraries keep their descriptions of a class under the others."""
+    used = {name for method in _methods(namespace) for name in method.__code__.co_names}
+    return {name: value for name, value in _special_variables(namespace).items() if name in used}
+
+
+def _class_data(namespace: Any) -> dict[str, Any]:
+    """Return the variables of a class apart from its code, and from what defines an enumeration."""
+    members = namespace.get("_member_map_", ())
+    return {
+        name: value
+        for name, value in _class_variables(namespace).items()
+        if not (_is_code(value) or _ENUM_NAME.match(name) or name in members)
+    }
+
+
+def _is_code(value: object) -> bool:
+    """Return whether `value` is a method or another descriptor. A closure may have state, so it counts as data."""
+    if type(value) is FunctionType:
+        return set(value.__code__.co_freevars) <= {"__class__"} and value.__name__ != "<lambda>"
+    return any("__get__" in namespace_of(base) for base in type(value).__mro__)
+
+
+def _methods(namespace: Any) -> list[FunctionType]:
+    values = list(namespace.values())
+    values += gc.get_referents(
+        *(value for value in values if type(value) in (property, staticmethod, classmethod))
+    )
+    return [value for value in values if type(value) is FunctionType]
+
+
+def _is_loaded_file(namespace: dict[str, Any]) -> bool:
+    """Return whether globals that no imported module has are those of a user's file, and not a copy of a module's."""
+    if "__spec__" not in namespace or not is_user_namespace(namespace):
+        return False
+    return namespace_of(sys.modules.get(namespace["__name__"])).get("__file__") != namespace.get("__file__")
+
+
+def holds_script_variables(namespace: dict[str, Any], filename: str) -> bool:
+    """Return whether the globals of code in no imported module are captured.
+
+    Libraries generate code too, such as that of an FX graph. They give it a module name or a file name of their own,
+    and use its globals only for constants.
+    """
+    if _is_loaded_file(namespace):
+        return True
+    is_generated = filename.startswith("<")
+    is_scripts = (
+        is_user_file(filename)
+        if not is_generated
+        else filename == "<string>" and namespace.get("__name__", "__main__") == "__main__"
+    )
+    # These are captured as an ordinary dict, whose restore would remove the compiler's entries.
+    return is_scripts and not any(type(name) is str and _COMPILER_NAME.match(name) for name in namespace)
+
+
 def describe_namespace(namespace: dict[Any, Any], capture: CaptureContext) -> Description | None:
     """Describe a dict if it holds the variables of a module or of one of the user's classes."""
-    validity, held = Validity.REFERENTS, None
     if namespace is capture.script_globals:
-        name, variables, validity = "__main__", capture.unread(_module_variables(namespace)), Validity.CAPTURE
-    elif id(namespace) in capture.class_dicts:
-        name, variables = _CLASS + capture.class_dicts[id(namespace)], _class_variables(namespace)
-        held = _class_descriptors(namespace)
-    elif "__spec__" not in namespace or (module := module_of(namespace)) is None:
+        variables = capture.unread(_module_variables(namespace))
+        return _described("__main__", variables, _special_variables(namespace))._replace(
+            validity=Validity.CAPTURE
+        )
+    if (name := capture.class_dicts.get(id(namespace))) is not None:
+        if name.startswith(_CLASS_DATA):
+            return _described(name, {}, _class_data(namespace))
+        held = _class_descriptors(namespace) | _special_class_variables(namespace)
+        return _described(name, _class_variables(namespace), held)
+    if "__spec__" not in namespace:
         return None
-    elif capture.is_users(namespace):
-        name, variables = module, _module_variables(namespace)
-    else:
-        return Description("named", f"globals of {module}", (module, None), validity=Validity.PINNED)
-    return Description("variables", name, tuple(variables), list(variables.values()), validity, held=held)
+    if (module := module_of(namespace)) is None:
+        if not _is_loaded_file(namespace):
+            return None
+        # Loaders often make up a random module name.
+        name = _FILE + os.path.basename(namespace.get("__file__", ""))
+        return _described(name, {}, _module_variables(namespace) | _special_variables(namespace))
+    if capture.is_users(namespace):
+        return _described(module, _module_variables(namespace), _special_variables(namespace))
+    # The census watches a library's globals.
+    return Description("named", f"globals of {module}", (module, None), validity=Validity.PINNED)
+
+
+def _described(name: str, variables: dict[str, Any], held: dict[str, Any]) -> Description:
+    """If one of `variables` cannot be captured, protection ends. For one of `held`, that is an omission."""
+    values = list(variables.values())
+    return Description("variables", name, tuple(variables), values, Validity.REFERENTS, held=held)
 
 
 class Variables(ObjectKind):
     """The variables of a module, which are restored in place, or of a class, which `Classes` takes from a dict."""
+
+    always_matched = True
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         """Describe the dict of a ctypes class, which has a type of its own before Python 3.13."""
@@ -111,10 +212,12 @@ class Variables(ObjectKind):
         return ()
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> dict[str, Any]:
+        if node.name.startswith(_FILE):
+            return {} if existing is None else existing
         return {} if node.name.startswith(_CLASS) else restore.globals_of(node.name)
 
     def fill(self, obj: dict[str, Any], node: HeapNode, restore: RestoreContext) -> None:
-        for name in _module_variables(obj).keys() - set(node.meta):
+        for name in _module_variables(obj).keys() - {*node.meta, *(node.held or ())}:
             del obj[name]
         for name, child in (node.held or {}).items():
             if (value := restore.value(child)) is not UNREAD:
@@ -137,7 +240,14 @@ class Named(ObjectKind):
         if name in sys.modules and "__spec__" in namespace_of(obj) and type(obj) is not ModuleType:
             return by_name(name, "")  # a lazy module that another has replaced
         parent, _, attribute = name.rpartition(".")
-        return by_name(parent, attribute) if find(parent, attribute) is obj else process_local(obj, name)
+        if find(parent, attribute) is obj:
+            return by_name(parent, attribute)
+        namespace = namespace_of(obj)
+        is_native = BuiltinFunctionType in map(type, namespace.values()) and "__builtins__" not in namespace
+        is_made_by_hand = type(obj) is ModuleType and "__file__" not in namespace and not is_native
+        # Any other is a library's stand-in for a module, or a part of an extension module.
+        held = {GLOBALS: namespace} if is_made_by_hand or _is_loaded_file(namespace) else None
+        return process_local(obj, name)._replace(held=held)
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         module, qualname = node.meta
@@ -168,13 +278,23 @@ class Classes(ObjectKind):
             found = find(module.partition(".")[0], qualname) is obj
         is_users = capture.is_users(namespace_of(sys.modules.get(module)))
         if found and not is_users:
-            return by_name(module, qualname)
-        children, held = [], None
-        if is_users and issubclass(obj, enum.Enum):
-            held = dict(obj.__members__)
-        elif is_users:
-            children = gc.get_referents(namespace_of(obj))  # the dict behind the read-only view
-            capture.class_dicts[id(children[0])] = name
+            return by_name(module, qualname)  # the census watches its variables
+        children = []
+        held = dict(obj.__members__) if is_users and issubclass(obj, enum.Enum) else {}
+        variables = gc.get_referents(namespace_of(obj))[0]  # the dict behind the read-only view
+        if is_users and not issubclass(obj, enum.Enum):
+            children = [variables]
+            capture.class_dicts[id(variables)] = _CLASS + name
+        elif not capture.isolated and (
+            is_users or (type(obj) in (type, abc.ABCMeta) and not is_defined_in_c(obj))
+        ):
+            # No variable of a module leads the census to such a class. Other metaclasses manage their classes' data.
+            held[_DATA] = variables
+            capture.class_dicts[id(variables)] = _CLASS_DATA + name
+            files = [
+                method.__globals__ for method in _methods(variables) if _is_loaded_file(method.__globals__)
+            ]
+            held.update({GLOBALS: files[0]} if files else {})
         native = module == "__main__" or not (found or is_defined_in_c(obj))
         return Description(
             "class", name, (module, qualname), children, Validity.PINNED, native=native, held=held
@@ -198,6 +318,14 @@ class Classes(ObjectKind):
         return find_class(*node.meta) or load(*node.meta)
 
     def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
+        if (child := (node.held or {}).get(_DATA)) is not None:
+            for name in (
+                _class_data(namespace_of(obj)).keys() - (restore.image.table[child[0]].held or {}).keys()
+            ):
+                type.__delattr__(obj, name)
+            for name, value in restore.value(child).items():
+                if namespace_of(obj).get(name, EMPTY) is not value:
+                    type.__setattr__(obj, name, value)
         for variables in restore.values(node.children):
             own = namespace_of(obj)
             # The metaclasses of ctypes reject the methods of `type`.

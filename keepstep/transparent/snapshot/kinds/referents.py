@@ -32,6 +32,8 @@ from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.base import Description, HeldField, Validity
+from keepstep.transparent.snapshot.kinds.kept_functions import write_kept
+from keepstep.transparent.snapshot.kinds.namespaces import GLOBALS
 from keepstep.transparent.snapshot.kinds.torch_fields import torch_fields
 from keepstep.transparent.snapshot.layout import read_slot
 from keepstep.transparent.snapshot.modules import (
@@ -305,6 +307,14 @@ class _Plan:
     left_out: frozenset[str]
 
 
+def _assigns_own_attributes(bases: list[type]) -> bool:
+    """Return whether other attributes than those that `bases` assign are the script's, as in `thread.stop = True`.
+
+    Other libraries also assign the attributes of their process-local objects from outside the class.
+    """
+    return bases[0].__module__ in ("threading", "logging", "logging.handlers")
+
+
 @functools.cache
 def _plan(cls: Any, kind: str, rule: object) -> _Plan:
     left_out = frozenset(name for key in _base_names(cls) for name in LEFT_OUT.get(key, ()))
@@ -325,7 +335,7 @@ def _plan(cls: Any, kind: str, rule: object) -> _Plan:
     only = None
     is_operator = any(base.__module__ == "torch._ops" for base in cls.__mro__)  # its attributes are caches
     if (
-        kind == "local"
+        (kind == "local" and not _assigns_own_attributes(owners))
         or is_operator
         or REST in left_out
         or (not users and (kind == "value" or issubclass(cls, enum.Enum)))
@@ -390,7 +400,11 @@ def plain_fields(obj: object) -> tuple[Any, ...] | None:
 
 def write_held(obj: object, kind: str, name: str, value: object) -> None:
     """The inverse of `with_held`, for one name. A `value` of EMPTY removes it."""
-    if (field := _plan_for(obj, kind).fields.get(name)) is not None:
+    if name == GLOBALS:  # they are restored in place
+        return
+    if type(obj) is FunctionType:
+        write_kept(obj, name, value)
+    elif (field := _plan_for(obj, kind).fields.get(name)) is not None:
         if field.read(obj) is not value:
             field.write(obj, value)
     elif value is EMPTY:
