@@ -111,6 +111,14 @@ def is_exempt_module(name: str) -> bool:
     return name in sys.stdlib_module_names and name not in WATCHED_STANDARD_MODULES
 
 
+def has_exempt_objects(module: str) -> bool:
+    """Return whether the functions of a module and the instances of its classes are exempt, wherever they are.
+
+    A snapshot holds the script's variables, but not an object of the script that only a library holds.
+    """
+    return module != "__main__" and is_exempt_module(module)
+
+
 def is_made_on_first_use(name: str, value: object) -> bool:
     """Return whether a class gets this attribute with its first instance, like PyTorch's `step` wrapper."""
     if type_name(type(value)) in _made_on_first_use:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import types
+import weakref
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Set
 from itertools import chain
@@ -22,6 +23,7 @@ from keepstep.transparent.census.watches import (
     ObjectGroup,
     Variable,
 )
+from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.large_data.writes import Words
 from keepstep.transparent.snapshot.modules import class_location
 from keepstep.transparent.snapshot.type_rules.caches import caches_one_result, only_result
@@ -65,6 +67,7 @@ class LibraryInventory:
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
         self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
+        self._weakly_held: dict[int, tuple[Variable, Any]] = {}  # weak references, by their target
         self._always_watched: set[int] = set()  # even while the snapshot holds them
         self._unused_caches: dict[
             int, object
@@ -160,6 +163,11 @@ class LibraryInventory:
         for name, value in variables:
             kind = (classes.get(id(type(value))) or self._classify(value))[0]
             if kind is skipped or id(value) in self._seen:
+                if (
+                    type(value) is weakref.ReferenceType
+                    and f"{module}.{prefix}{name}" not in exemptions.NAMES
+                ):
+                    self._note_weak_reference(Variable(module, prefix + name), value)
                 continue
             if kind is function and objects.is_stateless(value) and type(name) is str:  # the common case
                 self._seen[id(value)] = value
@@ -235,6 +243,8 @@ class LibraryInventory:
             obj = pending.pop()
             kind, probe, cls = classes.get(id(type(obj))) or self._classify(obj)
             if kind is skipped or id(obj) in seen:
+                if variable is not None and issubclass(cls, weakref.ReferenceType):
+                    self._note_weak_reference(variable, obj)
                 continue
             if kind is a_class:
                 if objects.is_python_class(obj) and not _is_importable(obj):
@@ -317,7 +327,11 @@ class LibraryInventory:
         for change in changes:
             if (cached := self._unused_caches.get(id(change.obj))) is None:
                 yield change
-            elif (result := only_result(cached)) is not cpython.EMPTY and self._is_mutable(result):
+            elif (
+                (result := only_result(cached)) is not cpython.EMPTY
+                and self._is_mutable(result)
+                and treatment_of(type(result)) is not Treatment.PROCESS_LOCAL
+            ):
                 yield LibraryChange(change.variable, new=[result], is_first_use=True)
 
     def _compare_namespace(self, namespace: Namespace) -> list[LibraryChange]:
@@ -379,6 +393,13 @@ class LibraryInventory:
 
     # ---- objects that the snapshot holds too ----------------------------------------------------
 
+    def _note_weak_reference(self, variable: Variable, reference: Any) -> None:
+        self._weakly_held[id(cpython.referent(reference))] = variable, reference
+
+    def _weak_targets(self, addresses: Set[int]) -> list[tuple[Variable, object]]:
+        found = (self._weakly_held[key] for key in self._weakly_held.keys() & addresses)
+        return [(variable, cpython.referent(reference)) for variable, reference in found]
+
     def _is_mutable(self, obj: object) -> bool:
         return self._classify(obj)[0] is CensusKind.MUTABLE and not objects.is_value(obj)
 
@@ -388,6 +409,7 @@ class LibraryInventory:
         for addresses in address_sets:
             found += [self._seen[key] for key in self._seen.keys() & addresses]
             found += [self._covered[key][1] for key in self._covered.keys() & addresses]
+            found += [target for _, target in self._weak_targets(addresses)]
         return list(filter(self._is_mutable, found))
 
     def released(self) -> list[object]:
@@ -398,18 +420,18 @@ class LibraryInventory:
             if not self._snapshot_covers(obj) and self._is_mutable(obj) and self.leads_to(variable, obj)
         ]
 
-    def by_variable(self, addresses: Set[int]) -> dict[Variable, list[object]]:
-        """Group objects by the variable that leads to them. Exempt ones have none. This reads the whole inventory."""
+    def by_variable(self, addresses: Set[int]) -> dict[Variable, list[int]]:
+        """Group addresses by the variable that leads to them. Exempt ones have none. This reads the whole inventory."""
         groups = (watch.members() for watch in self.watches if isinstance(watch, ObjectGroup))
-        found: dict[Variable, list[object]] = {}
-        for variable, obj in chain(self._covered.values(), *groups):
+        found: dict[Variable, list[int]] = {}
+        for variable, obj in chain(self._covered.values(), self._weak_targets(addresses), *groups):
             if id(obj) in addresses:
-                found.setdefault(variable, []).append(obj)
+                found.setdefault(variable, []).append(id(obj))
         return found
 
-    def keep_watching(self, shared: Iterable[object]) -> None:
+    def keep_watching(self, addresses: Iterable[int]) -> None:
         """Report the changes of these objects although the snapshot holds them."""
-        self._always_watched.update(map(id, shared))
+        self._always_watched.update(addresses)
 
 
 def _is_installed(variables: dict[str, Any]) -> bool:

@@ -8,6 +8,7 @@ import contextvars
 import enum
 import functools
 import gc
+import io
 import sys
 import types
 import zlib
@@ -107,9 +108,11 @@ def classify(cls: type) -> tuple[CensusKind, Probe | None]:
         return CensusKind.FUNCTION, None
     if cls is functools._lru_cache_wrapper:
         return CensusKind.MEMO, None
+    if cls is io.StringIO or cls is io.BytesIO:  # unlike the files that are exempt
+        return CensusKind.MUTABLE, _probe_stream
     if is_a(*_IMMUTABLE) or not names.isdisjoint(exemptions.CLASSES):
         return CensusKind.SKIPPED, None
-    if module.partition(".")[0] not in sys.stdlib_module_names and exemptions.is_exempt_module(module):
+    if module.partition(".")[0] not in sys.stdlib_module_names and exemptions.has_exempt_objects(module):
         return CensusKind.SKIPPED, None
     if is_a(*_FIXED):
         return CensusKind.FIXED, None
@@ -137,7 +140,7 @@ def function_state(function: types.FunctionType) -> list[object]:
     owning_global = dict.get(function.__globals__, "__name__")
     attributes = function.__dict__
     # Such as a decorator's wrapper.
-    if type(owning_global) is str and exemptions.is_exempt_module(owning_global):
+    if type(owning_global) is str and exemptions.has_exempt_objects(owning_global):
         return [attributes.get("__wrapped__")]
     return [attributes, function.__closure__, function.__defaults__, function.__kwdefaults__]
 
@@ -202,6 +205,10 @@ def is_too_large(obj: Any, probe: Probe) -> bool:
 def _probe_buffer(buffer: Any) -> object:
     with memoryview(buffer) as view:
         return zlib.crc32(view) if view.nbytes <= MAX_PROBED_BYTES else view.nbytes
+
+
+def _probe_stream(stream: Any) -> object:
+    return None if stream.closed else (stream.tell(), hash(stream.getvalue()))
 
 
 def _probe_array(values: Any) -> object:

@@ -22,9 +22,9 @@ class SharedObjects:
     def __init__(self, heap: Heap, inventory: LibraryInventory) -> None:
         self._heap = heap
         self._inventory = inventory
-        self._handled: dict[int, object] = {}
-        self._unadopted: dict[Variable, tuple[str, list[object]]] = {}  # with the reason and the objects
-        self._adopted: dict[Variable, list[object]] = {}
+        self._handled: set[int] = set()
+        self._unadopted: dict[Variable, tuple[str, list[int]]] = {}  # the reason, and the addresses
+        self._adopted: dict[Variable, list[int]] = {}
         shared = inventory.mutable_among([heap.addresses()])
         self._adopt([obj for obj in shared if heap.covers(obj) and objects.is_always_rebuilt(obj)])
 
@@ -43,7 +43,7 @@ class SharedObjects:
         for variable in self._adopted.keys() & self._heap.abandoned.keys():
             self._unadopted[variable] = self._heap.abandoned.pop(variable), self._adopted.pop(variable)
         for variable, (reason, shared) in self._unadopted.items():
-            if any(map(self._heap.covers, shared)):
+            if not self._heap.addresses().isdisjoint(shared):
                 return variable, reason
         return None
 
@@ -54,11 +54,11 @@ class SharedObjects:
         return self._heap.covers(obj) and not is_found_by_name
 
     def _adopt(self, candidates: list[object]) -> None:
-        new = {id(obj): obj for obj in candidates if id(obj) not in self._handled}
+        new = set(map(id, candidates)) - self._handled
         if not new:
             return
-        self._handled |= new
-        for variable, shared in self._inventory.by_variable(new.keys()).items():
+        self._handled.update(new)
+        for variable, shared in self._inventory.by_variable(new).items():
             if variable in self._heap.adopted or variable in self._heap.abandoned:
                 continue
             if objects.is_cache_of_calls(find(*variable)):

@@ -16,6 +16,7 @@ from keepstep.transparent.snapshot.images.comparison import ADOPTED, alike, esse
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, edges, has_address, is_member
 from keepstep.transparent.snapshot.images.pages import pack, unpack
+from keepstep.transparent.snapshot.large_data.addresses import OBJECT_ADDRESSES
 from keepstep.transparent.snapshot.large_data.pools import loads
 
 #: Stands for a child that a node does not have.
@@ -29,7 +30,6 @@ _IMMUTABLE_KINDS = ("code", "marker", "named", "pool", "single", "value")
 _NEVER_MERGED = re.compile(
     r"keepstep\.|rich\.|numpy\.random\.|random\.|torch\._C\.Generator|torch\.utils\.hooks\."
 )
-_ADDRESSES = range(1 << 46, 1 << 48, 8)  # of objects that no snapshot holds
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,4 +259,4 @@ def _is_equal_value(ours: Any, left: Image, theirs: Any, right: Image) -> bool:
 
 
 def _is_address(value: Any, image: Image) -> bool:
-    return has_address(value, image.table) or (type(value) is int and value in _ADDRESSES)
+    return has_address(value, image.table) or (type(value) is int and value in OBJECT_ADDRESSES)

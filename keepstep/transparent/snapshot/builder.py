@@ -114,6 +114,21 @@ class Matching:
         wanted = routes(root, table.__getitem__, reasons, adopted=adopted)
         return [f"{path}: {reasons[key]}" for key, path in paths(root, table.__getitem__, wanted).items()]
 
+    def merged_objects(self) -> list[str]:
+        """Return an omission if one of this process's objects stands for several that each have state."""
+        table = self.image.table
+        uses = Counter(self.partners.values())
+        merged = [
+            key
+            for key, own_key in self.partners.items()
+            if uses[own_key] > 1 and (table[key].children or table[key].held)
+        ]
+        found = paths(self.image.header.root, table.__getitem__, merged[:1])
+        return [
+            f"{path}: this {table[key].name} and another one were restored as one. Define it once, before training"
+            for key, path in found.items()
+        ]
+
     def blocked_adoptions(self) -> dict[tuple[str, str], str]:
         """Return the adopted globals that lead to nodes that cannot be built, with the reason."""
         reasons, blocked = self._reasons(), {}

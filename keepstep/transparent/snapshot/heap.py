@@ -468,10 +468,14 @@ class Heap:
         while blocked := matching.blocked_adoptions():  # often a cache, which must not cost the recovery
             self.adopted.difference_update(blocked)
             self.abandoned.update(blocked)
+            leftovers += [
+                f"{module}.{name} was not restored: {reason}" for (module, name), reason in blocked.items()
+            ]
             image = without_roots(image, {f"{ADOPTED}{module}:{name}" for module, name in blocked})
             matching = self._matching(image)
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
+        leftovers += matching.merged_objects()
         builder = Builder(matching, walker.capture)
         if not self._isolated:
             self._process.restore_environment(image, builder.value)

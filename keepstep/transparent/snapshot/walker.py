@@ -107,7 +107,7 @@ class HeapWalker:
         native: The name of each object that a restore cannot build.
         data_pages: The pages of bulk data that each node needs.
         known: Addresses that are not entered, because another walker has them.
-        added: The addresses that have entered the table since this set was last cleared.
+        added: The addresses that have entered the table, or got another name, since this set was last cleared.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
@@ -279,6 +279,7 @@ class HeapWalker:
                     stamp = kind, value
                 description = self._completed(obj, kind.describe(obj, self.capture))
             if entry is None or entry.name != description.name:
+                self.added.add(key)  # an object with another class is no longer restored in place
                 entry = _Entry(description.name, births.get(key, self.number))
             stored, links = split_children(description.children)
             fields = (

@@ -190,6 +190,16 @@ KINDS = {
     "records with a common part": Kind(
         "[{'a': part} for part in [[0]] * 1100]", "x[step]['a'].append(step)", "repr(x[-1])", "nested"
     ),
+    "copied part of a record": Kind(
+        "[[{'a': [i]} for i in range(1100)], None]",
+        "x[1] = x[0][5]['a'] = list(x[0][5]['a'])",
+        "x[1] is x[0][5]['a']",
+    ),
+    "table by address": Kind(
+        "[(rows, dict.fromkeys(map(id, sum(rows, [])), 0)) for rows in [[[[] for _ in range(550)] for _ in 'ab']]][0]",
+        "x[1][id(x[0][1][7])] += 1",
+        "x[1].get(id(x[0][1][7]))",
+    ),
     "bytearray": _numbers("bytearray(8)", "buffer"),
     "large bytearray": _numbers("bytearray(70_000)", "buffer"),
     "array": _numbers("array.array('B', bytes(8))", "weak buffer"),

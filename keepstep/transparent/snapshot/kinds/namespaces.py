@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import ctypes
 import enum
+import functools
 import gc
 import os
 import re
@@ -54,7 +55,7 @@ _DEFINING_NAME = re.compile(
     r"__(name|qualname|module|doc|package|loader|spec|file|cached|path|builtins|warningregistry|all|slots|match_args"
     r"|abstractmethods|parameters|orig_bases|signature|\w*annotat\w+|(dataclass|pydantic|attrs)_\w+)__$"
 )
-_ENUM_NAME = re.compile(r"_\w+_$")
+_RESERVED_NAME = re.compile(r"_\w+_$")
 _CTYPES_FIELD = type(vars(type("_Sample", (ctypes.Structure,), {"_fields_": [("x", ctypes.c_int)]}))["x"])
 _DESCRIPTORS = (
     staticmethod,
@@ -107,14 +108,18 @@ def _special_variables(namespace: Any) -> dict[str, Any]:
         if type(name) is str
         and name[-2:] == "__"
         and _SPECIAL_NAME.match(name)
-        and not (_DEFINING_NAME.match(name) or _COMPILER_NAME.match(name) or _is_code(value))
+        and not (_DEFINING_NAME.match(name) or _COMPILER_NAME.match(name) or _is_definition(name, value))
     }
 
 
 def _special_class_variables(namespace: Any) -> dict[str, Any]:
     """Return those that the class's methods name. Libraries keep their descriptions of a class under the others."""
     used = {name for method in _methods(namespace) for name in method.__code__.co_names}
-    return {name: value for name, value in _special_variables(namespace).items() if name in used}
+    return {
+        name: value
+        for name, value in _special_variables(namespace).items()
+        if name in used and name not in _class_variables(namespace)
+    }
 
 
 def _class_data(namespace: Any) -> dict[str, Any]:
@@ -123,15 +128,16 @@ def _class_data(namespace: Any) -> dict[str, Any]:
     return {
         name: value
         for name, value in _class_variables(namespace).items()
-        if not (_is_code(value) or _ENUM_NAME.match(name) or name in members)
+        if not (_is_definition(name, value) or _RESERVED_NAME.match(name) or name in members)
     }
 
 
-def _is_code(value: object) -> bool:
-    """Return whether `value` is a method or another descriptor. A closure may have state, so it counts as data."""
+def _is_definition(name: str, value: object) -> bool:
+    """Return whether a variable is a method that was defined under its name, or a descriptor such as a property."""
     if type(value) is FunctionType:
-        return set(value.__code__.co_freevars) <= {"__class__"} and value.__name__ != "<lambda>"
-    return any("__get__" in namespace_of(base) for base in type(value).__mro__)
+        return value.__name__ == name
+    is_descriptor = any("__get__" in namespace_of(base) for base in type(value).__mro__)
+    return is_descriptor and type(value) not in (functools.partial, functools._lru_cache_wrapper)
 
 
 def _methods(namespace: Any) -> list[FunctionType]:

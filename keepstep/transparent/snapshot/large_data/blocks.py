@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.images.pages import is_interned, pack, unpack
+from keepstep.transparent.snapshot.large_data.addresses import OBJECT_ADDRESSES
 from keepstep.transparent.snapshot.large_data.pools import (
     Reducer,
     UnpoolableError,
@@ -132,8 +133,12 @@ class _Encoder:
         self._spend(len(values))
         walked = self._heap.walked
         # A restore translates an integer that is the `id()` of a captured object, but only in a node.
+        # The walk may not have reached that object yet.
         return [
-            value if type(value) in _NUMBERS and value not in walked else self._encode(value, depth)
+            value
+            if type(value) in _NUMBERS
+            and not (type(value) is int and (value in walked or value in OBJECT_ADDRESSES))
+            else self._encode(value, depth)
             for value in values
         ]
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.large_data.addresses import addresses_among
 from keepstep.transparent.snapshot.large_data.histories import Histories, History
 from keepstep.transparent.snapshot.large_data.pools import (
     Content,
@@ -34,6 +35,7 @@ from keepstep.transparent.snapshot.layout import InstanceLayout
 LARGE = 1024
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _MAX_FLAT_DEPTH = 4
+_SAMPLE_ITEMS = 32
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
 _CHECK_S, _CHECK_SHARE = 0.001, 0.01  # for whole checks: per capture, plus a share of the time since the last
@@ -173,6 +175,9 @@ class Bulk:
     def _column(self, items: list[Any], old: Column | None, *, may_pool: bool) -> Column | None:
         if old is not None and cpython.same_items(items, old.items):
             return old
+        sample = items[:: len(items) // _SAMPLE_ITEMS + 1]
+        if addresses_among(sample + gc.get_referents(*(item for item in sample if type(item) is tuple))):
+            return None
         if _is_flat(items):
             previous = old.pool if old is not None and old.pool.content is Content.FLAT else None
             return Column(items, self._encode(flat_pool(items), previous))
@@ -184,6 +189,10 @@ class Bulk:
         try:
             pool = self._encode(record_pool(items, self.reducer))
         except Exception:  # any item that cannot be pooled is reported when it is walked
+            return None
+        if addresses_among(
+            gc.get_referents(*(part for _, part in pool.parts.instances(lambda cls: cls is dict)))
+        ):
             return None
         pool.checks = FULL_CHECKS
         return Column(items, pool)

@@ -430,3 +430,50 @@ def test_object_that_cannot_be_probed_does_not_count_as_unchanged(rank, monkeypa
     rank.install("import numpy; state = numpy.zeros(3)")
     rank.commit(2)
     assert rank.adopted == {"state"}
+
+
+def test_object_that_the_script_has_changed_and_dropped_is_adopted(rank):
+    library = rank.install("state = [0]")
+    rank.held.append(library.state)
+    rank.commit(2)
+    library.state[0] = 1
+    rank.commit()
+    assert not rank.adopted
+    rank.held.clear()
+    rank.commit()
+    assert rank.heap.covers(library.state) and rank.census.passed
+
+
+def test_shared_object_of_an_uncapturable_variable_is_reported_while_the_script_holds_it(rank):
+    library = rank.install("import hashlib; state = {'digest': hashlib.sha256(), 'options': []}")
+    rank.commit(2)
+    rank.held.append(library.state["options"])
+    rank.commit()
+    assert "library.state shares an object with the script" in rank.reports[-1][1]
+    rank.held.clear()
+    rank.commit(service.WITHHELD_STEPS)
+    assert rank.census.passed
+
+
+def test_cached_result_that_the_script_takes_is_reported_only_if_it_changes(rank):
+    library = rank.install("import functools; mask = functools.cache(lambda size: [0] * size); mask(2)")
+    rank.commit(2)
+    rank.held.append(library.mask(2))
+    rank.commit(2)
+    assert rank.census.passed and not rank.adopted
+    library.mask(2).append(1)
+    rank.commit()
+    assert not rank.census.passed and "library.mask" in rank.reports[-1][1]
+
+
+def test_constants_of_a_library_are_not_adopted_for_the_script(rank):
+    source = """
+        import functools, ipaddress
+        LOOPBACK = ipaddress.ip_address(1)
+        is_available = functools.cache(lambda: True)
+    """
+    library = rank.install(source)
+    rank.commit(2)
+    rank.held += [library.LOOPBACK, library.is_available()]
+    rank.commit(2)
+    assert rank.census.passed and not rank.adopted
