@@ -41,7 +41,7 @@ STACKS := build/stacks/site-packages
 STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 py-cpuinfo==9.0.0 \
 	ninja==1.13.0 torchtitan==0.2.2 tyro==1.0.17 typeguard==4.7.0 docstring-parser==0.18.0 \
 	mosaicml-streaming==0.13.0 brotli==1.2.1 catalogue==2.0.10 cramjam==2.15.1 python-snappy==0.7.3 zstd==1.5.7.2 \
-	polars==2.2.0 polars-runtime-32==2.2.0 tensorboardx==2.6.5 \
+	polars==2.2.0 polars-runtime-32==2.2.0 tensorboardx==2.6.5 joblib==1.6.0 billiard==4.3.2 \
 	torchrec==1.8.0 fbgemm-gpu-cpu==1.8.0 iopath==0.1.10 portalocker==4.5.0 pyre-extensions==0.0.32 pyvers==0.2.3 \
 	tensordict==0.16.2 typing-inspect==0.9.0 \
 	mlflow==3.19.0 alembic==1.20.1 blinker==1.9.0 cachetools==8.0.5 cloudpickle==3.1.3 databricks-sdk==0.180.0 fastapi==0.170.1 \

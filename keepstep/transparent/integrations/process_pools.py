@@ -27,13 +27,22 @@ def _declare(package: str) -> None:
         declare_types(treatment, *(f"{package}.{name}" for name in names.split()))
 
 
-INTEGRATIONS = tuple(
+INTEGRATIONS = (
+    *(
+        Integration(
+            name=package,
+            distributions=(package,),
+            tested=(release,),
+            purpose=_PURPOSE,
+            declare=functools.partial(_declare, package),
+        )
+        for package, release in (("multiprocess", "0.70"), ("billiard", "4.3"))
+    ),
     Integration(
-        name=package,
-        distributions=(package,),
-        tested=tested,
-        purpose=_PURPOSE,
-        declare=functools.partial(_declare, package),
-    )
-    for package, tested in (("multiprocess", ("0.70",)), ("billiard", ()))
+        name="joblib",
+        distributions=("joblib",),
+        tested=("1.6",),
+        purpose="A replacement keeps its own pool.",
+        declare=functools.partial(exempt, "joblib.externals.loky", _HANDLES),
+    ),
 )

@@ -41,7 +41,7 @@ from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
 
 # Caches and locks do not depend on how often they are written, and trackers continue their own files.
-_IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents")
+_IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents|/joblib_memmapping_folder_")
 _RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
 _MAX_COMMAND_CHARS = 200
 _NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}

@@ -65,6 +65,7 @@ _GENERATOR_TYPES = {
 }
 # The tables above stand for the code of these packages. Sentry wraps the `run` of every thread.
 _UNREAD_PACKAGES = sys.stdlib_module_names | {"keepstep", "numpy", "torch", "sentry_sdk"}
+_UNREAD_PACKAGES |= {"billiard", "multiprocess"}  # derived from `multiprocessing`
 _MODULES_WITH_GENERATORS = ("random", "numpy", "numpy.random")
 _NEW_CONTAINERS = ("BUILD_LIST", "BUILD_MAP", "BUILD_CONST_KEY_MAP", "BUILD_SET", "DICT_UPDATE")
 
