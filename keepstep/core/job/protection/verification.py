@@ -212,12 +212,14 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     if awaited and running is not None and running.caches_only and result != CANNOT_RESTORE:
         _cache_drill_finished(state, event, detail, now_s)
         return
-    if event.outcome == "crashed":
+    # Another drill has restored such a rank, and a save or an upload may fail only in the sandbox.
+    is_aimed = running is not None and running.segment_kind is not None
+    if event.outcome == "crashed" and not is_aimed:
         found.crashes[event.rank] = found.crashes.get(event.rank, 0) + 1
         # A recovery makes as many attempts.
         if found.crashes[event.rank] >= (limit := state.config.start_failure_limit):
             result, detail = CANNOT_RESTORE, f"{limit} attempts have failed. In the last one, {detail}"
-    if event.outcome == "storage_failed":
+    if event.outcome == "storage_failed" and not is_aimed:
         # A recovery waits for as long.
         failing_s = now_s - found.storage_failed_s.setdefault(event.rank, now_s)
         if failing_s >= state.config.setup_timeout_s:
@@ -239,7 +241,7 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         _record_result(state, event, result, detail)
     if not awaited:
         return
-    if running is not None and running.segment_kind is not None and result != CANNOT_RESTORE:
+    if running is not None and is_aimed and result != CANNOT_RESTORE:
         _segment_drill_finished(
             state, running, detail, now_s, is_too_costly=result in (RESTORE_ONLY, WARM_UP_ONLY)
         )

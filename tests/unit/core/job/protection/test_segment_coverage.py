@@ -150,3 +150,12 @@ def test_drills_and_notes_do_not_grow_with_the_ranks():
     assert reason(job)
     repeat(job, ROLLOUT)
     assert reason(job) is None and len(job.persisted("note")) - notes == 6
+
+
+def test_drills_that_crash_in_a_long_segment_leave_protection_on():
+    job = verified()
+    report(job, {EVALUATION: 0.6})
+    for _ in range(4):
+        finish_drill(job, "crashed", "the cause")
+        assert "the cause" in reason(job) and not job.machine.state.verification.unrestorable
+        job.advance_time(60)
