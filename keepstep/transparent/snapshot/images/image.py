@@ -176,6 +176,8 @@ def _without_newer_fields(own: Image, image: Image) -> Image:
     for key, node in own.table.items():
         if node.meta == ONCE_LOCAL:
             table[key] = HeapNode("local", node.name, None, [], node.born, None)
+        elif node.kind == "local" and node.children:
+            table[key] = node._replace(children=[])
         elif node.held and node.kind in ("class", "local", "variables"):
             # Of a class or a module, only special names and labels are new.
             new_names = {name for name in node.held if node.kind == "local" or name.endswith(("__", ">"))}

@@ -43,18 +43,26 @@ def _contents(cls: type, objects: list[Any]) -> list[Any]:
     return [part for obj in objects for part in layout.head(obj) + layout.items(obj)]
 
 
-def _inner_parts(items: list[Any]) -> list[Any]:
-    """Return the parts within `items`, once for each occurrence. They have been pickled, so they have no cycle."""
+def _inner_parts(items: list[Any], known_count: int | None = None) -> list[Any]:
+    """Return the parts within `items`, once for each occurrence. They have been pickled, so they have no cycle.
+
+    Args:
+        known_count: Their number. It saves a search of the innermost level, which has most of the data.
+    """
     found: list[Any] = []
     level = items
     while level:
-        below = []
-        for cls in filter(_is_part, dict.fromkeys(map(type, level))):
-            objects = list(compress(level, map(operator.is_, map(type, level), repeat(cls))))
-            if level is not items and cls is not tuple:
-                found += objects
-            below += _contents(cls, objects)
-        level = below
+        by_class = {
+            cls: list(compress(level, map(operator.is_, map(type, level), repeat(cls))))
+            for cls in filter(_is_part, dict.fromkeys(map(type, level)))
+        }
+        if level is not items:
+            found += chain.from_iterable(objects for cls, objects in by_class.items() if cls is not tuple)
+        if len(found) == known_count:
+            break
+        level = []
+        for cls, objects in by_class.items():
+            level += _contents(cls, objects)
     return found
 
 
@@ -121,7 +129,7 @@ class PoolParts:
     def follow_equal_replacements(self, chunk: int) -> bool:
         """Update a chunk whose pickle is unchanged. Returns False if its objects are now shared in another way."""
         old_parts = self._inner[chunk]
-        new_parts = _inner_parts(self._items_of(chunk))
+        new_parts = _inner_parts(self._items_of(chunk), len(old_parts))
         if cpython.same_items(new_parts, old_parts):
             return True
         moves = [(id(old), id(new)) for old, new in zip(old_parts, new_parts, strict=True) if old is not new]
