@@ -28,7 +28,8 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py 
 # The unit tests of code that differs between PyTorch releases.
 TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_assumed \
 	tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/parallel/test_pipelines.py \
-	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py
+	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py \
+	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14

@@ -76,6 +76,20 @@ METER = (
             {"5000": "6000"},
             [5000, 5000, 6000, 6000],
         ),
+        (
+            "k = 1; raw = bytearray(1); view = np.frombuffer(raw, 'u1')",
+            "raw[0] += k",
+            "view[0]",
+            {"k = 1": "k = 5"},
+            [1, 2, 3, 8],
+        ),
+        (
+            "raw = bytearray(1); view = [0]",
+            "raw[0] += 1",
+            "int(view[0])",
+            {"= [0]": "= np.frombuffer(raw, 'u1')"},
+            [0, 0, 3, 4],
+        ),
         ("pick = min", "pass", "pick(1, 2)", {"min": "max"}, [1, 1, 2, 2]),
         ("f = functools.partial(pow, exp=1)", "pass", "f(n)", {"exp=1": "exp=2"}, [0, 1, 4, 9]),
         (
