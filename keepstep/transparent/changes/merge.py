@@ -48,8 +48,9 @@ from keepstep.transparent.changes.versions import (
     variable_name,
 )
 from keepstep.transparent.external import placeholders
+from keepstep.transparent.snapshot.images.comparison import paths
 from keepstep.transparent.snapshot.images.image import Image, without_roots
-from keepstep.transparent.snapshot.images.memory_map import MemoryMap
+from keepstep.transparent.snapshot.images.memory_map import BlockIndex, MemoryMap
 from keepstep.transparent.snapshot.images.nodes import (
     MAPPINGS,
     SCOPES,
@@ -106,6 +107,10 @@ class HeapMerge:
         self._versions.storages.forget_adopted()
         for found in self._versions.common.values():
             self._merge_node(found)
+        for path in paths(
+            self._new.header.root, self._new.table.__getitem__, self._outdated_views()
+        ).values():
+            self.report.keep(path, "a copy that no longer follows the memory that it views", is_notable=True)
 
     def set_scheduled(self, holder: NodeVersions, name: str, saved: Any, value: Any) -> None:
         """Overrule the merge of an item that a scheduler computes, in a parameter group or in its own attributes."""
@@ -156,6 +161,22 @@ class HeapMerge:
         header = saved.header._replace(aliases=valid, memory_maps=self._memory_maps())
         return dataclasses.replace(image, header=header)
 
+    def _outdated_views(self) -> list[int]:
+        """Return the views from the new run that would write its first step's bytes over their owner's saved ones."""
+        found = []
+        for memory_map in map(MemoryMap.from_stored, self._new.header.memory_maps or ()):
+            index = BlockIndex(memory_map.blocks)
+            for view in memory_map.views:
+                key = self._keys.get(view.key)
+                is_taken = key is not None and self._table[key] is not self._saved.table.get(key)
+                if (
+                    is_taken
+                    and (block := index.find(view))
+                    and self._versions.has_trained_contents(block.key)
+                ):
+                    found.append(view.key)
+        return found
+
     def _memory_maps(self) -> tuple[Any, ...] | None:
         """Have each view placed as in the run that its node comes from."""
         saved = self._saved
@@ -164,6 +185,8 @@ class HeapMerge:
         same = {key: key for key in saved.table}
         kept = {key: key for key, node in saved.table.items() if self._table[key] is node}
         taken = {own: key for own, key in self._keys.items() if key not in kept}
+        for own in self._outdated_views():
+            del taken[own]
         return tuple(
             MemoryMap.from_stored(stored).translated(owners, viewers).stored()
             for image, owners, viewers in ((saved, same, kept), (self._new, self._keys, taken))

@@ -134,6 +134,15 @@ class HeapVersions:
 
         return _is_equal(self.saved, saved, self.first, first, by_identity)
 
+    def has_trained_contents(self, key: int) -> bool:
+        """Return whether the old run has changed anything that the object at `key` in `new` leads to."""
+        if key not in self.saved_keys:
+            return False
+        found = self.common[self.saved_keys[key]]
+        if (storage := storage_of(self.saved.table[found.saved])) is not None:
+            return not self.storages.is_constant(storage, storage_of(self.first.table[found.first]))
+        return not _is_equal(self.saved, [found.saved], self.first, [found.first], lambda left, right: None)
+
     def _match_setups(self) -> dict[int, int]:
         """Match `first` and `new` by path. Both runs are at the same place."""
         matched = {self.first.header.root: self.new.header.root}

@@ -47,6 +47,7 @@ from keepstep.transparent.snapshot.modules import UserModules, is_user_module, l
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.type_rules import standard_rules
+from keepstep.transparent.snapshot.views.placement import unrecorded_views
 from keepstep.transparent.snapshot.views.survey import WalkedHeap
 from keepstep.transparent.snapshot.walker import HeapWalker
 
@@ -476,6 +477,7 @@ class Heap:
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
         leftovers += matching.merged_objects()
+        leftovers += unrecorded_views(image, matching.own)
         builder = Builder(matching, walker.capture)
         if not self._isolated:
             self._process.restore_environment(image, builder.value)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.images.comparison import paths
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.memory_map import (
     BlockIndex,
@@ -195,6 +196,18 @@ class ViewPlacement:
                     _move(obj, memory, view, with_items=memory is self._places[id(view)])
                     changed[key] = pool
         return list(changed.values())
+
+
+def unrecorded_views(image: Image, own: Image) -> list[str]:
+    """For a snapshot without memory maps, return an omission if this process has an array that it would copy."""
+    for memory_map in _maps(own) if image.header.memory_maps is None else ():
+        index = BlockIndex(memory_map.blocks)
+        keys = [view.key for view in memory_map.views if view.strides and index.find(view)]
+        for path in paths(own.header.root, own.table.__getitem__, keys).values():
+            return [
+                f"{path}: an earlier release has saved this view as a copy, which no longer follows its owner"
+            ]
+    return []
 
 
 def _maps(image: Image) -> list[MemoryMap]:

@@ -83,13 +83,6 @@ METER = (
             {"k = 1": "k = 5"},
             [1, 2, 3, 8],
         ),
-        (
-            "raw = bytearray(1); view = [0]",
-            "raw[0] += 1",
-            "int(view[0])",
-            {"= [0]": "= np.frombuffer(raw, 'u1')"},
-            [0, 0, 3, 4],
-        ),
         ("pick = min", "pass", "pick(1, 2)", {"min": "max"}, [1, 1, 2, 2]),
         ("f = functools.partial(pow, exp=1)", "pass", "f(n)", {"exp=1": "exp=2"}, [0, 1, 4, 9]),
         (
@@ -203,3 +196,10 @@ def test_report_names_each_value_without_secrets(resume):
 def test_change_that_cannot_be_merged_is_refused_by_name(resume, setup, body, replacements, reason):
     with pytest.raises(RestoreError, match=reason):
         resume(LOOP.format(setup, body, "n"), replacements)
+
+
+def test_new_view_of_trained_memory_is_reported_instead_of_overwriting_it(resume):
+    script = LOOP.format("raw = bytearray(1); view = [0]", "raw[0] += len(view)", "raw[0]")
+    log, report = resume(script, {"= [0]": "= np.frombuffer(raw, 'u1')"})
+    assert log == [1, 2, 3, 4]
+    assert any(text.startswith("view ") and "a copy" in text for text in report.kept)

@@ -125,6 +125,16 @@ def test_sharing_is_found_by_address_if_the_layout_of_storages_is_unknown(monkey
     assert values.tolist() == [0, 1, 1, 1]
 
 
+def test_a_view_in_an_older_snapshot_is_named_by_its_restore(monkeypatch):
+    owner = bytearray(8)
+    state = [owner, np.frombuffer(owner)]
+    monkeypatch.setattr(Heap, "_roots", lambda heap, frames, extra: {"<extra>": extra, "state": state})
+    heap = new_heap()
+    image = heap.image()
+    heap.restore(dataclasses.replace(image, header=image.header._replace(memory_maps=None)), ())
+    assert heap.assumptions.unverified.startswith("state[1]: an earlier release")
+
+
 def test_an_older_snapshot_keeps_the_read_only_memoryview_of_the_setup():
     view = memoryview(bytearray(8)).toreadonly()
     heap = new_heap(view)
