@@ -30,6 +30,8 @@ _MAX_CONSTANT_BYTES = 1 << 20  # a larger constant is never inline
 _YOUNG_CAPTURES = 2  # a new storage is read in full this often, before the guard is trusted
 # Of arrays that are read in full at each step if their pages cannot be guarded.
 _UNGUARDED_READ_BYTES = 4 << 20
+# Reading this much takes about as long as walking an array does. A vector of environments has hundreds of such arrays.
+_UNGUARDED_READ_BYTES_PER_ARRAY = 256 << 10
 _GROUP_SLOTS = 64
 
 
@@ -295,7 +297,7 @@ class Slots:
             entry: MemorySpan(on_host[entry].data_ptr(), entry.size_bytes) for entry in (*arrays, *on_host)
         }
         unchanged, suspects = self._page_guards.check(spans)
-        room_bytes = _UNGUARDED_READ_BYTES
+        room_bytes = max(_UNGUARDED_READ_BYTES, _UNGUARDED_READ_BYTES_PER_ARRAY * len(arrays))
         for entry in arrays:
             if entry not in unchanged and entry.size_bytes <= room_bytes:
                 room_bytes -= entry.size_bytes

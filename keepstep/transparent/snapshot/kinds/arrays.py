@@ -85,6 +85,19 @@ class Arrays(ObjectKind):
     `MemorySurvey` finds that object or reports the array.
     """
 
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        """Stamp small arrays that own their memory, of which each wrapped environment has dozens."""
+        if type(objects[0]) is not _numpy().ndarray or not capture.with_storages:
+            return None
+        stamps = []
+        for array in objects:
+            flags = array.flags
+            if not (0 < array.nbytes <= _MAX_INLINE_BYTES and flags.owndata) or array.dtype.hasobject:
+                return None
+            stamps.append((array.tobytes(), array.shape, array.strides, id(array.dtype), flags.writeable))
+        capture.memory.arrays += objects
+        return stamps
+
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         numpy, cls = _numpy(), type(obj)
         array, base = numpy.ndarray.view(obj, numpy.ndarray), _base(obj)

@@ -75,7 +75,7 @@ _DESCRIPTORS = (property, staticmethod, classmethod)
 # The replacement's own object of these types is reused if it was built from the same arguments.
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 # These have no state but their C fields and their children.
-_SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random.bit_generator.SeedSequence")
+_SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random._pcg64.PCG64", "numpy.random.bit_generator.SeedSequence")
 # The `meta` of a node whose state comes with the function that sets it.
 _WITH_SETTER = "setter"
 _ANNOTATIONS = ("typing.", "types.", "annotationlib.")
@@ -243,13 +243,13 @@ class Reduced(ObjectKind):
         return type(obj) in _DESCRIPTORS
 
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
-        """Stamp NumPy's global generator, which every script has and few use. It takes a dozen nodes."""
+        """Stamp NumPy's generators, which take a dozen nodes each. Every script and every environment has one."""
         if not capture.with_storages:  # a restore may write to the children that a stamp would keep
             return None
         name = type_name(type(objects[0]))
         if name in _SELF_CONTAINED:
             return list(map(cpython.native_fields, objects))
-        if name != "numpy.random.mtrand.RandomState":
+        if name not in ("numpy.random.mtrand.RandomState", "numpy.random._generator.Generator"):
             return None
         inner = [self.stamps([state._bit_generator], capture) for state in objects]
         return None if None in inner else list(zip(map(cpython.native_fields, objects), inner, strict=True))

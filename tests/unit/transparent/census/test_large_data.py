@@ -176,6 +176,13 @@ def test_memory_that_another_process_can_write_is_assumed_constant():
     assert settled(shared)[1][0][1]
 
 
+def test_without_page_guards_the_arrays_of_many_environments_are_read(monkeypatch):
+    monkeypatch.setattr(page_guards, "_descriptors", lambda pid: None)
+    screens = [torch.from_numpy(numpy.zeros((210, 160, 3), numpy.uint8)) for _ in range(128)]
+    slots, _ = settled(*screens)
+    assert not slots.assumed_arrays
+
+
 def test_without_page_guards_small_arrays_are_read_and_large_ones_assumed_constant(monkeypatch):
     monkeypatch.setattr(page_guards, "_descriptors", lambda pid: None)
     arrays = [numpy.zeros(3 << 20, numpy.uint8), numpy.zeros(16 << 20, numpy.uint8)]

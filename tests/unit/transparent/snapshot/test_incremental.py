@@ -100,6 +100,29 @@ def test_use_of_a_quiet_numpy_generator_is_captured(algorithm, change):
     assert_noticed(generators, change)
 
 
+@pytest.mark.parametrize("change", ["x.random()", "x.random(dtype='f')", "x.bit_generator.advance(1)", "x.spawn(1)"])
+def test_use_of_a_quiet_default_generator_is_captured(change):
+    generators = [np.random.default_rng(seed) for seed in range(8)]
+    generators[5].random(dtype="f")  # the next one only takes the bits that this has left
+    assert_noticed(generators, change)
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["x[0] = -0.0", "x.shape = (2, 2)", "x.dtype = 'i8'", "x.flags.writeable = False", "x.resize(999, refcheck=False)"],
+)
+def test_change_to_a_quiet_small_array_is_captured(change):
+    assert_noticed([np.zeros(4) for _ in range(8)], change)
+
+
+def test_quiet_small_arrays_and_generators_are_not_visited(visited):
+    items = [build(size) for size in range(1, 30) for build in (np.zeros, np.random.default_rng)]
+    heap = settled(items)
+    visited.clear()
+    heap.capture([], items)
+    assert set(visited).isdisjoint(map(id, items))
+
+
 def test_quiet_tensors_are_not_visited(shards, visited):
     items = [*shards, *(torch.nn.Parameter(torch.rand(2)) for _ in range(200))]
     heap = settled(items)
