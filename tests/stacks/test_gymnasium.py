@@ -5,7 +5,7 @@ import textwrap
 
 import pytest
 
-from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries
+from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
 from tests.transparent.harness import JobDescription, Kill
 from tests.unit.transparent.snapshot import running
 
@@ -34,6 +34,10 @@ def script(tmp_path, monkeypatch):
 def test_ppo_is_recovered_exactly(tmp_path, name):
     job = JobDescription(SCRIPTS / "ppo.py", [name])
     check_exact_recoveries(tmp_path, job, Kill(45), Kill(55, ranks=(0,)))
+
+
+def test_ppo_on_atari_resumes_from_a_checkpoint(tmp_path):
+    check_resume(tmp_path, JobDescription(SCRIPTS / "ppo.py", ["ALE/Breakout-v5"]))
 
 
 @pytest.mark.parametrize("name", ["ALE/Qbert-v5", "Ant-v5", "Reacher-v5", "Humanoid-v5", "CartPole-v1"])

@@ -7,6 +7,8 @@ import torch
 import torch.distributed as dist
 from environments import vector_of
 
+from tests.transparent.scripts.marks import mark
+
 ROLLOUTS = 16
 ROLLOUT_STEPS = 24
 MINIBATCHES = 4
@@ -68,5 +70,6 @@ for _ in range(ROLLOUTS):
         gains = torch.minimum(ratios * advantages, ratios.clamp(0.8, 1.2) * advantages)
         optimizer.zero_grad()
         ((values - returns).square() - gains).mean().backward()
+        mark("reduced")
         optimizer.step()
 environments.close()
