@@ -75,7 +75,13 @@ _DESCRIPTORS = (property, staticmethod, classmethod)
 # The replacement's own object of these types is reused if it was built from the same arguments.
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 # These have no state but their C fields and their children.
-_SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random._pcg64.PCG64", "numpy.random.bit_generator.SeedSequence")
+_SELF_CONTAINED = (
+    "numpy.random._mt19937.MT19937",
+    "numpy.random._pcg64.PCG64",
+    "numpy.random.bit_generator.SeedSequence",
+)
+# Like iterators, these are never pickled whole, because their parts are the script's own objects.
+_HOLDERS = (functools.partial, BaseException)
 # The `meta` of a node whose state comes with the function that sets it.
 _WITH_SETTER = "setter"
 _ANNOTATIONS = ("typing.", "types.", "annotationlib.")
@@ -153,7 +159,8 @@ def _reduce(obj: Any) -> Any:
         value = getattr(obj, _BY_ATTRIBUTE[name])
         return cls, (find("torch", value) if name.startswith("torch.") else value,)
     if _is_pybind_enum(cls):  # native code returns copies of the members
-        return (getattr, (cls, obj.name)) if getattr(cls, obj.name, None) is obj else (cls, (int(obj),))
+        is_member = getattr(cls, obj.name, None) is obj
+        return (getattr, (cls, obj.name)) if is_member else (cls, (int(obj),))
     if cls.__reduce__ is BaseException.__reduce__ and type(cls.__init__) is FunctionType:
         return _exception, (cls, *obj.args), namespace_of(obj) or None  # `args` need not fit its constructor
     if cls in copyreg.dispatch_table:
@@ -299,10 +306,7 @@ class Reduced(ObjectKind):
         if type(function) is functools.partial:  # it would still be empty when it is called
             arguments = (function.func, tuple(function.keywords.items()), *function.args, *arguments)
             function = _call
-        # The parts of these are the script's own objects, and not made for the pickle.
-        is_holder = hasattr(type(obj), "__next__") or issubclass(
-            type(obj), (functools.partial, BaseException)
-        )
+        is_holder = hasattr(type(obj), "__next__") or issubclass(type(obj), _HOLDERS)
         if (_is_bulky(arguments) or _is_bulky(state)) and not is_holder:
             return _sealed(obj, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items

@@ -100,7 +100,9 @@ def test_use_of_a_quiet_numpy_generator_is_captured(algorithm, change):
     assert_noticed(generators, change)
 
 
-@pytest.mark.parametrize("change", ["x.random()", "x.random(dtype='f')", "x.bit_generator.advance(1)", "x.spawn(1)"])
+@pytest.mark.parametrize(
+    "change", ["x.random()", "x.random(dtype='f')", "x.bit_generator.advance(1)", "x.spawn(1)"]
+)
 def test_use_of_a_quiet_default_generator_is_captured(change):
     generators = [np.random.default_rng(seed) for seed in range(8)]
     generators[5].random(dtype="f")  # the next one only takes the bits that this has left
@@ -109,7 +111,13 @@ def test_use_of_a_quiet_default_generator_is_captured(change):
 
 @pytest.mark.parametrize(
     "change",
-    ["x[0] = -0.0", "x.shape = (2, 2)", "x.dtype = 'i8'", "x.flags.writeable = False", "x.resize(999, refcheck=False)"],
+    [
+        "x[0] = -0.0",
+        "x.shape = (2, 2)",
+        "x.dtype = 'i8'",
+        "x.flags.writeable = False",
+        "x.resize(999, refcheck=False)",
+    ],
 )
 def test_change_to_a_quiet_small_array_is_captured(change):
     assert_noticed([np.zeros(4) for _ in range(8)], change)
