@@ -5,6 +5,7 @@ reports its long segments, and `core.state.segment_coverage` decides which of th
 
 Long segments are told apart by their kind. That is a number which means the same in every process and in the ledger:
 twice the number of doublings from `MIN_LONG_S` to the duration, plus one if there were more collectives than usual.
+A rare segment in which the script calls a C library has `FOREIGN_KIND`, whatever its duration.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ RELEASED_SHARE = 0.1
 # Until this age, the stalls of the first drills could reach the required share by themselves.
 YOUNG_JOB_S = FIRST_ALLOWANCE_S / REQUIRED_SHARE
 MIN_LONG_S = 0.05
+FOREIGN_KIND = 64  # the greatest kind. A segment of that length would take years.
 LONG_FACTOR = 2  # times the median step
 # If the first segment recurs with the required share, it has done so five durations after its end. One more
 # leaves room for pauses.
@@ -48,7 +50,7 @@ def are_alike(kind: int, other: int) -> bool:
 
 def least_duration_s(kind: int) -> float:
     """Return the least own time of a segment of this kind. The greatest is twice as long."""
-    return math.ldexp(MIN_LONG_S, kind // 2)
+    return 0.0 if kind == FOREIGN_KIND else math.ldexp(MIN_LONG_S, kind // 2)
 
 
 def _low_median(values: Iterable[float]) -> float:
@@ -64,6 +66,7 @@ class TimedSegment:
         step_s: The time since the previous segment ended, which includes a commit point and an update.
         duration_s: The job's time that is charged to the segment, if it is long.
         own_s: The segment's time without waits for other ranks or for a core, and without garbage collection.
+        has_foreign_calls: Whether the script has called a C library through ctypes.
         is_typical: False if its time says nothing about later segments, as when it has compiled code.
     """
 
@@ -72,6 +75,7 @@ class TimedSegment:
     duration_s: float
     own_s: float
     collectives: int = 0
+    has_foreign_calls: bool = False
     is_typical: bool = True
 
 
@@ -114,6 +118,8 @@ class SegmentHistory:
         """Count a segment, and return its kind if it is long."""
         if segment.step == 0:
             self._first_s = segment.own_s
+            if segment.has_foreign_calls:
+                self._kinds[FOREIGN_KIND] = _Occurrences(steps=[0])
             self._awaits_first = segment.is_typical and segment.own_s > REQUIRED_SHARE * _MIN_ELAPSED_S
             return None
         self._elapsed_s += segment.step_s
@@ -128,6 +134,9 @@ class SegmentHistory:
         if kind is not None and not self._continues_run(segment):
             seen = self._kinds.setdefault(kind, _Occurrences())
             seen.total_s += segment.duration_s
+            if kind == FOREIGN_KIND and seen.steps:  # the steps since the last one have used its results
+                usual_s = _low_median(recent.step_s for recent in self._recent)
+                seen.total_s += (segment.step - seen.steps[-1] - 1) * usual_s
             seen.steps = [*seen.steps, segment.step][-_KEPT_STEPS:]
             self._review_at_s = 0.0
         self._was_long = kind is not None
@@ -142,14 +151,19 @@ class SegmentHistory:
             return False
         return own_s >= LONG_FACTOR * _low_median(recent.step_s for recent in self._recent)
 
+    def _are_foreign_calls_rare(self) -> bool:
+        return 2 * sum(recent.has_foreign_calls for recent in self._recent) < len(self._recent)
+
     def _kind_of(self, segment: TimedSegment) -> int | None:
+        if segment.has_foreign_calls and self._are_foreign_calls_rare():
+            return FOREIGN_KIND
         if not self._is_long(segment.own_s):
             return None
         communicates = segment.collectives > _low_median(recent.collectives for recent in self._recent)
         return 2 * int(math.log2(segment.own_s / MIN_LONG_S)) + communicates
 
     def _halve_if_due(self) -> None:
-        if self._elapsed_s < _HORIZON_SEGMENTS * least_duration_s(max(self._kinds, default=0)):
+        if self._elapsed_s < _HORIZON_SEGMENTS * max(map(least_duration_s, self._kinds), default=0.0):
             return
         self._elapsed_s /= 2
         self._review_at_s = 0.0
@@ -168,7 +182,7 @@ class SegmentHistory:
     def _steps_like(self, kind: int) -> list[int]:
         """Return the latest steps with such a segment. The first segment counts if it was long enough to hold one."""
         steps = [step for other, seen in self._kinds.items() if are_alike(kind, other) for step in seen.steps]
-        if len(steps) == 1 and self._first_s >= least_duration_s(kind) / 2:
+        if len(steps) == 1 and kind != FOREIGN_KIND and self._first_s >= least_duration_s(kind) / 2:
             steps.append(0)
         return sorted(steps)[-_KEPT_STEPS:]
 

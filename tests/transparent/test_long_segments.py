@@ -53,3 +53,9 @@ def test_native_state_in_the_rollouts_of_one_rank_fails_a_drill(tmp_path):
 
     (incident,) = outcome.incidents
     assert not incident["bit_exact"] and "restored rank 1 exactly" in incident["unverified"]
+
+
+def test_native_state_that_short_rollouts_reach_through_ctypes_fails_a_drill(tmp_path):
+    outcome = run_until(tmp_path, "ctypes", lambda run_dir: verification(run_dir)["drill"] == "failed")
+
+    assert "calls a C library" in outcome.console and not outcome.incidents[0]["bit_exact"]

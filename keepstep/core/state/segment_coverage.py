@@ -9,6 +9,7 @@ from keepstep.core.drill_budget import FIRST_ALLOWANCE_S
 from keepstep.core.events.verification import LongSegmentsTimed
 from keepstep.core.long_segments import (
     FIRST_SEGMENT_WAIT_FACTOR,
+    FOREIGN_KIND,
     RELEASED_SHARE,
     REQUIRED_SHARE,
     YOUNG_JOB_S,
@@ -27,6 +28,10 @@ class UndrilledSegments:
 
     def describe(self) -> str:
         """Name the segments for the status."""
+        if self.kind == FOREIGN_KIND:
+            return (
+                f"the recurring steps in which rank {self.rank} calls a C library, such as step {self.step}"
+            )
         return (
             f"the recurring long steps of rank {self.rank}, such as step {self.step}, "
             f"which take {self.share:.0%} of the job's time"

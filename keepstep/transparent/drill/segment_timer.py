@@ -10,6 +10,7 @@ import time
 from typing import NamedTuple
 
 from keepstep.core.long_segments import TimedSegment
+from keepstep.transparent.foreign_calls import count_foreign_calls
 from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
 from keepstep.transparent.tensors import optimizers
 from keepstep.worker.process.overhead import RECOVERY_STEPS
@@ -30,6 +31,7 @@ class _Reading(NamedTuple):
     full_collections: int
     compilations: int
     collectives: int
+    foreign_calls: int
 
 
 class SegmentTimer:
@@ -83,6 +85,7 @@ class SegmentTimer:
             duration_s=min(duration_s, _MAX_DURATION_FACTOR * active_s),
             own_s=max(0.0, own_s),
             collectives=ended.collectives - began.collectives,
+            has_foreign_calls=ended.foreign_calls > began.foreign_calls,
             is_typical=self.is_typical and ended.compilations == began.compilations,
         )
 
@@ -101,4 +104,5 @@ class SegmentTimer:
             full_collections=gc.get_stats()[-1]["collections"],
             compilations=count_compilations(),
             collectives=groups.collectives,
+            foreign_calls=count_foreign_calls(),
         )

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from keepstep.core.long_segments import (
+    FOREIGN_KIND,
     RELEASED_SHARE,
     REQUIRED_SHARE,
     SegmentHistory,
@@ -145,3 +146,19 @@ def test_a_long_job_keeps_little_and_seldom_reports():
     for _ in range(2000):
         rank.run(period(draws.randint(3, 6), draws.uniform(3, 9), 0.04))
     assert len(rank.history.encode()) < 500 and len(rank.reports) < 200
+
+
+def test_short_segments_that_call_a_c_library_are_reported_and_predicted():
+    rank = Rank(has_foreign_calls=True)
+    rank.run([0.1] * 63)
+    assert not rank.share
+    assert rank.run([0.1], has_foreign_calls=True) == FOREIGN_KIND
+    assert rank.share > REQUIRED_SHARE and rank.history.expected_steps(FOREIGN_KIND, 0).start == 128
+
+
+@pytest.mark.parametrize("calling_steps", [{0}, {100}, range(300), range(100, 300)])
+def test_foreign_calls_in_one_step_or_in_every_step_need_no_further_drill(calling_steps):
+    rank = Rank(has_foreign_calls=0 in calling_steps)
+    for step in range(1, 300):
+        rank.run([0.1], has_foreign_calls=step in calling_steps)
+    assert not rank.reports

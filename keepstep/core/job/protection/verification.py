@@ -21,7 +21,7 @@ from keepstep.core.actions import StartDrill
 from keepstep.core.drill_budget import CACHE_DRILL_STALL_S, MAX_STALL_S, PERIODIC_PART
 from keepstep.core.events import CensusTaken, DrillFinished, DrillStallCharged, LongSegmentsTimed
 from keepstep.core.job.protection.self_checks import protection, unprotected_members
-from keepstep.core.long_segments import RELEASED_SHARE, least_duration_s
+from keepstep.core.long_segments import FOREIGN_KIND, RELEASED_SHARE, least_duration_s
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.verification import (
@@ -41,7 +41,6 @@ from keepstep.core.state.verification import (
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
 MAX_KINDS = 16  # the first drills run back to back
-MAX_SEGMENT_KIND = 64  # such a segment would take years
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
     "passed": PASSED,
@@ -140,7 +139,7 @@ def _choose_first_ranks(state: JobState) -> None:
 def long_segments_timed(state: JobState, event: LongSegmentsTimed) -> None:
     """Record a rank's long segments. All ranks may report the same, so only what that changes is persisted."""
     rank = state.rank_of(event.worker)
-    is_valid = all(0 <= found.kind <= MAX_SEGMENT_KIND for found in event.shares)
+    is_valid = all(0 <= found.kind <= FOREIGN_KIND for found in event.shares)
     if rank is None or not (state.is_member(event.worker) and state.transparent and is_valid):
         return
     segments = state.verification.segments
@@ -354,7 +353,10 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
     facts |= _record_caches(state, event.worker, rank)
     if result == PASSED:
         if event.segment_kinds:
-            text += ", and a long step after it"
+            is_foreign = FOREIGN_KIND in event.segment_kinds
+            text += (
+                ", and a later step that calls a C library" if is_foreign else ", and a long step after it"
+            )
             facts["segment_kinds"] = list(event.segment_kinds)
         _note(state, "drill", "passed", **facts)
         found.segments.record_pass(found.first_rank_like(rank), event.segment_kinds)

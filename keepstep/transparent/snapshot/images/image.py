@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, links
 from keepstep.transparent.snapshot.images.pages import DATA, HEADER, NODES, ORIGINS, pack, unpack
-from keepstep.transparent.snapshot.large_data.parts import CHUNK_POSITIONS
 from keepstep.transparent.snapshot.stored_names import current_location, current_name
 
 DIGEST_BYTES = 16
+#: In a pool, positions below this are those of items. Each chunk has as many more for the objects within its items.
+CHUNK_POSITIONS = 1 << 32
 #: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
 #: Version 2, of release 0.3.0, lacks some fields of process-local objects.
 #: Version 3, of release 0.4.0, lacks memory maps, the inner parts of pools, and the state of code in no module.

@@ -14,11 +14,10 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
+from keepstep.transparent.snapshot.images.image import CHUNK_POSITIONS
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import per_class, type_name
 
-#: Positions below this are those of items. Each chunk has as many further ones for the objects within its items.
-CHUNK_POSITIONS = 1 << 32
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(cpython.EMPTY)})
 _PICKLED_BY_NAME = (type, enum.Enum, FunctionType, BuiltinFunctionType)
 
