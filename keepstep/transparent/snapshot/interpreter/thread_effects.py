@@ -366,13 +366,8 @@ class ThreadEffects:
         is_anonymous = _ITEM in names and "self" not in names
         called = (possible if is_anonymous else named) | {"__call__"}
         # Those of all bases count, because a method may call `super()`.
-        for method in [
-            found[name] for found in map(namespace_of, cls.__mro__) for name in called & found.keys()
-        ]:
-            method = method.fget if type(method) is property else method
-            method = method.__func__ if type(method) in (staticmethod, classmethod) else method
-            if type(method) is FunctionType:
-                method = method.__dict__.get("__wrapped__", method)
+        members = [found[name] for found in map(namespace_of, cls.__mro__) for name in called & found.keys()]
+        for method in map(_unwrapped, members):
             if type(method) is FunctionType and self._follows(method.__globals__):
                 self._reach(method, _ITEM)
                 self._reach(obj, "self")
@@ -381,12 +376,21 @@ class ThreadEffects:
                 self._reach(item, name, is_callback=False)
 
 
+def _unwrapped(member: Any) -> Any:
+    """Return the function behind a property, a static or class method, or a decorator."""
+    if type(member) is property:
+        return member.fget
+    if type(member) in (staticmethod, classmethod):
+        return member.__func__
+    return member.__dict__.get("__wrapped__", member) if type(member) is FunctionType else member
+
+
 def _first_items(obj: Any) -> list[object]:
     """Return some items of a container, in one step that no other thread can interrupt."""
     for base, view in ((dict, dict.values), (list, list.__iter__), (tuple, tuple.__iter__)):
         if issubclass(type(obj), base):
             # The chain starts the iteration only within the call of `list`.
-            return list(itertools.islice(itertools.chain(view(obj)), _MAX_ITEMS))  # type: ignore[operator]
+            return list(itertools.islice(itertools.chain(view(obj)), _MAX_ITEMS))
     return []
 
 
