@@ -131,7 +131,7 @@ def test_a_view_in_an_older_snapshot_is_named_by_its_restore(monkeypatch):
     monkeypatch.setattr(Heap, "_roots", lambda heap, frames, extra: {"<extra>": extra, "state": state})
     heap = new_heap()
     image = heap.image()
-    heap.restore(dataclasses.replace(image, header=image.header._replace(memory_maps=None)), ())
+    heap.restore(dataclasses.replace(image, header=image.header._replace(version=3, memory_maps=None)), ())
     assert heap.assumptions.unverified.startswith("state[1]: an earlier release")
 
 
@@ -140,7 +140,7 @@ def test_an_older_snapshot_keeps_the_read_only_memoryview_of_the_setup():
     heap = new_heap(view)
     image = heap.image()
     table = image.table | {id(view): HeapNode("local", "builtins.memoryview", None, [], 1, None)}
-    older = dataclasses.replace(image, header=image.header._replace(memory_maps=None), table=table)
+    older = dataclasses.replace(image, header=image.header._replace(version=3, memory_maps=None), table=table)
     assert heap.obstacles(older) == []
 
 
