@@ -68,6 +68,9 @@ class LibraryInventory:
         self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
         self._weakly_held: dict[int, tuple[Variable, Any]] = {}  # weak references, by their target
+        self._holders: dict[
+            int, set[Variable]
+        ] = {}  # all variables that lead to an object that is always rebuilt
         self._always_watched: set[int] = set()  # even while the snapshot holds them
         self._unused_caches: dict[
             int, object
@@ -161,7 +164,9 @@ class LibraryInventory:
         module, prefix, classes = namespace.module, namespace.prefix, self._classes
         skipped, function = CensusKind.SKIPPED, CensusKind.FUNCTION
         for name, value in variables:
-            kind = (classes.get(id(type(value))) or self._classify(value))[0]
+            kind, probe, _ = classes.get(id(type(value))) or self._classify(value)
+            if probe is not None and f"{module}.{prefix}{name}" not in exemptions.NAMES:
+                self._note_holder(Variable(module, f"{prefix}{name}"), value)
             if kind is skipped or id(value) in self._seen:
                 if (
                     type(value) is weakref.ReferenceType
@@ -242,6 +247,8 @@ class LibraryInventory:
         while pending:
             obj = pending.pop()
             kind, probe, cls = classes.get(id(type(obj))) or self._classify(obj)
+            if probe is not None and variable is not None:
+                self._note_holder(variable, obj)
             if kind is skipped or id(obj) in seen:
                 if variable is not None and issubclass(cls, weakref.ReferenceType):
                     self._note_weak_reference(variable, obj)
@@ -269,14 +276,8 @@ class LibraryInventory:
                     self._created.add(id(obj.__dict__))
             elif kind is memo:
                 pending += objects.memo_contents(obj)
-                if (
-                    obj is start
-                    and variable is not None
-                    and caches_one_result(obj)
-                    and not (cache := cpython.read_cache(obj)[2])
-                ):
-                    self._unused_caches[id(cache)] = obj
-                    pending.append(cache)
+                if obj is start and variable is not None:
+                    pending += self._unused_cache_of(variable, obj)
             elif (cls is list or cls is dict or cls is set or cls is tuple) and len(
                 obj
             ) > MAX_CONTAINER_ITEMS:
@@ -286,6 +287,16 @@ class LibraryInventory:
                 pending += referents
                 if kind is not fixed:
                     yield obj, probe, len(referents)
+
+    def _unused_cache_of(self, variable: Variable, cached: object) -> list[object]:
+        """Return the dict to watch for a singleton that is yet to be built. PyTorch builds only constant tables so."""
+        if variable.module.startswith("torch.") or not caches_one_result(cached):
+            return []
+        _, _, cache, _ = cpython.read_cache(cached)
+        if cache:
+            return []
+        self._unused_caches[id(cache)] = cached
+        return [cache]
 
     # ---- comparing ------------------------------------------------------------------------------
 
@@ -393,6 +404,10 @@ class LibraryInventory:
 
     # ---- objects that the snapshot holds too ----------------------------------------------------
 
+    def _note_holder(self, variable: Variable, obj: object) -> None:
+        if objects.is_always_rebuilt(obj):
+            self._holders.setdefault(id(obj), set()).add(variable)
+
     def _note_weak_reference(self, variable: Variable, reference: Any) -> None:
         self._weakly_held[id(cpython.referent(reference))] = variable, reference
 
@@ -421,12 +436,13 @@ class LibraryInventory:
         ]
 
     def by_variable(self, addresses: Set[int]) -> dict[Variable, list[int]]:
-        """Group addresses by the variable that leads to them. Exempt ones have none. This reads the whole inventory."""
+        """Group addresses by the variables that lead to them. Exempt ones have none. This reads the whole inventory."""
         groups = (watch.members() for watch in self.watches if isinstance(watch, ObjectGroup))
         found: dict[Variable, list[int]] = {}
         for variable, obj in chain(self._covered.values(), self._weak_targets(addresses), *groups):
             if id(obj) in addresses:
-                found.setdefault(variable, []).append(id(obj))
+                for holder in sorted({variable, *self._holders.get(id(obj), ())}):
+                    found.setdefault(holder, []).append(id(obj))
         return found
 
     def keep_watching(self, addresses: Iterable[int]) -> None:

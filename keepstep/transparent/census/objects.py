@@ -159,10 +159,12 @@ def is_cache_of_calls(obj: object) -> bool:
 
 
 def is_value(obj: object) -> bool:
-    """Return whether `obj` is compared and hashed by its contents, which must then be constant."""
+    """Return whether `obj` counts as constant, as it must be if it is compared and hashed by its contents."""
     cls = type(obj)
     if issubclass(cls, torch.Tensor):
         return False
+    if cls is types.CellType:  # that of `super()`, or of a decorator's function
+        return any(issubclass(type(part), (type, types.FunctionType)) for part in gc.get_referents(obj))
     inherited = ChainMap(*map(class_variables, _class_bases(cls)[:-1]))
     return "__eq__" in inherited and inherited.get("__hash__") not in (None, object.__hash__)
 

@@ -22,6 +22,7 @@ from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.large_data.shared_parts import restore_shared_parts
 from keepstep.transparent.snapshot.modules import load, namespace_of
+from keepstep.transparent.snapshot.once_pickled import pools_of_ruled_objects, with_pools
 from keepstep.transparent.snapshot.sharing import share_values
 from keepstep.transparent.snapshot.views.placement import ViewPlacement
 
@@ -36,7 +37,9 @@ class Matching:
     """
 
     def __init__(self, image: Image, own: Image) -> None:
-        self.image, self.own = image, own
+        self._pools = pools_of_ruled_objects(own, image)
+        self.image = image
+        self.own = own = with_pools(own, self._pools)
         self.partners: dict[int, int] = {}
         self._horizon = max(image.header.established, own.header.number)
         self._in_place: set[int] = set()  # the ids of nodes that are restored in place however young they are

@@ -33,6 +33,7 @@ RESTORED = {
         taken_later("slots", "library singleton"),
         Piece("generator", "library global", "same object", "attribute"),
         Piece("generator", "attribute", "weak reference", "library list"),
+        Piece("count", "library global", "same object", "library class attribute"),
         Piece("changing class", "attribute", "same object", "library list"),
         held_in("library's cached result"),
     ],

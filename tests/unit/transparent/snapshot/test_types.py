@@ -17,6 +17,9 @@ WITHOUT_SPECIMEN |= {"KeepOwn"}  # only for other libraries' types: see test_lib
 WITHOUT_SPECIMEN |= {"block", "history"}  # these arise only over several captures: see test_histories.py
 
 
+BUG_SIGNS = ("Report this to", "it cannot be captured (")
+
+
 def run(python, lists, folder):
     """Return the result of each case by (list, case)."""
     command = [python, SCRIPTS / "enumeration.py", *lists, folder]
@@ -32,7 +35,7 @@ def failures(python, lists, folder):
     described, found = recorded.pop(("described", "")), []
     for (name, case), result in recorded.items():
         if "UNCOPYABLE" in name:
-            if not result.get("problems") or "maintainers" in str(result):
+            if not result.get("problems") or any(sign in str(result) for sign in BUG_SIGNS):
                 found.append(f"{case}: {result}")
         elif "outcome" not in result:
             found.append(f"{case}: {result!s:.400}")
