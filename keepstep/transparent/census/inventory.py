@@ -174,7 +174,12 @@ class LibraryInventory:
                 ):
                     self._note_weak_reference(Variable(module, prefix + name), value)
                 continue
-            if kind is function and objects.is_stateless(value) and type(name) is str:  # the common case
+            if (
+                kind is function
+                and objects.is_stateless(value)
+                and type(name) is str
+                and not self._covers(value)
+            ):  # the common case
                 self._seen[id(value)] = value
                 self._attributes.add(id(value.__dict__))
                 self._created.add(id(value.__dict__))
@@ -270,6 +275,8 @@ class LibraryInventory:
             if len(seen) > MAX_OBJECTS:
                 raise TooLargeError(f"{variable} leads to more than {MAX_OBJECTS:,} objects")
             if kind is function:
+                if variable is not None and covers(obj):  # it is built anew if its code is replaced
+                    self._note_weak_reference(variable, weakref.ref(obj))
                 pending += objects.function_state(obj)
                 if variable is not None and not obj.__dict__:
                     self._attributes.add(id(obj.__dict__))
@@ -405,8 +412,13 @@ class LibraryInventory:
     # ---- objects that the snapshot holds too ----------------------------------------------------
 
     def _note_holder(self, variable: Variable, obj: object) -> None:
-        if objects.is_always_rebuilt(obj):
-            self._holders.setdefault(id(obj), set()).add(variable)
+        if (storage := objects.storage_of(obj)) is not None:  # the script may keep only a view of the tensor
+            self._note_weak_reference(variable, weakref.ref(storage))
+        owner = objects.memory_owner(obj if storage is None else storage)
+        if objects.is_always_rebuilt(owner):
+            self._holders.setdefault(id(owner), set()).add(variable)
+            if self._covers(owner):
+                self._covered[id(owner)] = variable, owner
 
     def _note_weak_reference(self, variable: Variable, reference: Any) -> None:
         self._weakly_held[id(cpython.referent(reference))] = variable, reference
@@ -421,11 +433,13 @@ class LibraryInventory:
     def mutable_among(self, address_sets: Iterable[Set[int]]) -> list[object]:
         """Return the libraries' mutable objects that have any of these addresses."""
         found: list[object] = []
+        targets: list[object] = []
         for addresses in address_sets:
             found += [self._seen[key] for key in self._seen.keys() & addresses]
             found += [self._covered[key][1] for key in self._covered.keys() & addresses]
-            found += [target for _, target in self._weak_targets(addresses)]
-        return list(filter(self._is_mutable, found))
+            targets += [target for _, target in self._weak_targets(addresses)]
+        functions = [target for target in targets if type(target) is types.FunctionType]
+        return [*filter(self._is_mutable, found + targets), *functions]
 
     def released(self) -> list[object]:
         """Return the libraries' mutable objects that were left to the snapshot, which no longer holds them."""

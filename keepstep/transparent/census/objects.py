@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _random
 import array
+import contextlib
 import contextvars
 import enum
 import functools
@@ -23,6 +24,7 @@ from keepstep.transparent.census import exemptions
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import class_location
 from keepstep.transparent.snapshot.type_rules.caches import caches_one_result
+from keepstep.transparent.snapshot.views.buffers import with_bases
 from keepstep.worker.tensors.buffers import host_memory
 
 Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
@@ -167,6 +169,21 @@ def is_value(obj: object) -> bool:
         return any(issubclass(type(part), (type, types.FunctionType)) for part in gc.get_referents(obj))
     inherited = ChainMap(*map(class_variables, _class_bases(cls)[:-1]))
     return "__eq__" in inherited and inherited.get("__hash__") not in (None, object.__hash__)
+
+
+def storage_of(obj: Any) -> object:
+    """Return the storage of a dense tensor, or None for any other object."""
+    if type(obj) is not torch.Tensor and type(obj) is not torch.nn.Parameter:
+        return None
+    with torch._C.DisableTorchFunction(), contextlib.suppress(RuntimeError):  # a sparse tensor has none
+        return obj.untyped_storage()
+    return None
+
+
+def memory_owner(obj: object) -> object:
+    """Return the object whose memory an array or a storage views, or else `obj`."""
+    is_array = type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None)
+    return with_bases(obj)[-1] if is_array or type(obj) is torch.UntypedStorage else obj
 
 
 def is_always_rebuilt(obj: object) -> bool:

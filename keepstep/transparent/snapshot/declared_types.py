@@ -63,7 +63,7 @@ _BUILT_IN = {
     Treatment.PROCESS_LOCAL: " ".join(_PROCESS_LOCAL.values()),
     Treatment.IN_ANOTHER_PROCESS: """multiprocessing.connection._ConnectionBase multiprocessing.managers.BaseProxy
         multiprocessing.queues multiprocessing.pool.ApplyResult multiprocessing.pool.IMapIterator
-        multiprocessing.shared_memory multiprocess.connection._ConnectionBase""",
+        multiprocessing.shared_memory""",
 }
 _prefixes = {
     treatment: tuple(f"{name}." for name in _BUILT_IN.get(treatment, "").split()) for treatment in Treatment

@@ -127,8 +127,8 @@ class Heap:
         adopted: The library globals that are roots, as (module, name).
         abandoned: Those that were adopted and can no longer be captured, with the reason.
         assumptions: What the last restore has taken on trust.
-        after_walk: Called within a capture, with the addresses of the objects that are new in it. What it adopts is
-            part of that capture.
+        after_walk: Called within a capture, with the addresses of the objects that are new in it or whose memory
+            it views. What it adopts is part of that capture.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool = False) -> None:
@@ -294,16 +294,25 @@ class Heap:
         if frames:
             capture.unread = functools.partial(self._stack.without_unread, frames[0])
         try:
-            for _ in range(_MAX_WALKS):
+            for walks in range(1, _MAX_WALKS + 1):
                 root = Scope("", self._roots(frames, extra))
                 alive = walker.walk(root, births, between_phases)
                 self._root = id(root)
                 between_phases = None
-                has_adopted = with_storages and self._adopt_shared()
+                has_adopted = with_storages and self._adopt_shared(
+                    [walker.added, *capture.bulk.new_addresses()]
+                )
                 has_released = capture.bulk.release_shared(walker.keys(), walker.added)
-                if not (has_adopted or has_released or (walker.problems and self._work_around_problems())):
+                is_outdated = (
+                    has_adopted or has_released or (walker.problems and self._work_around_problems())
+                )
+                if is_outdated and walks < _MAX_WALKS:
+                    continue
+                memory_map = capture.memory.finish(
+                    WalkedHeap(walker.keys(), walker.node, self._stack.left_out)
+                )
+                if not (with_storages and self._adopt_shared(capture.memory.viewed)):
                     break
-            memory_map = capture.memory.finish(WalkedHeap(walker.keys(), walker.node, self._stack.left_out))
         finally:
             capture.memory.clear()
             self._stack.left_out.clear()
@@ -399,11 +408,11 @@ class Heap:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
 
-    def _adopt_shared(self) -> bool:
+    def _adopt_shared(self, addresses: list[Set[int]]) -> bool:
         """Call `after_walk`, and return whether it has adopted anything."""
         count = len(self.adopted)
-        if self.after_walk is not None:
-            self.after_walk([self._walker.added, *self._walker.capture.bulk.new_addresses()])
+        if self.after_walk is not None and addresses:
+            self.after_walk(addresses)
         return len(self.adopted) > count
 
     def why_not_adoptable(self, module: str, name: str) -> str | None:

@@ -56,9 +56,11 @@ def _random_piece(rng):
     shared = rng.choice([made, rng.randrange(made, 6)])
     renewed = tuple(range(shared + 1, STEPS, rng.choice([1, 3]))) if rng.random() < 0.2 else ()
 
+    is_quiet = rng.random() < 0.4  # an earlier change would draw attention to the object
+
     def some_steps(first):
         """The last steps follow the failures, so a change in them shows whether sharing has survived."""
-        chance = rng.choice([0, 0.2, 1])
+        chance = 0 if is_quiet else rng.choice([0, 0.2, 1])
         return tuple(step for step in range(first + 1, STEPS) if step >= STEPS - 2 or rng.random() < chance)
 
     return Piece(

@@ -173,6 +173,32 @@ def _storage_base(storage: Any) -> Any:
     return object_at(context.captured) if context.invoker in deleters.of_objects else None
 
 
+def _dlpack_deleter(storage: Any) -> int | None:
+    """Return the function of the library that has exported the memory of a storage through DLPack, if any has."""
+    deleters = _deleters(with_numpy="numpy" in sys.modules)
+    fields = _StorageFields.from_address(storage._cdata)
+    if deleters is None or fields.deleter != deleters.of_blob:
+        return None
+    context = _DeleterContext.from_address(fields.context)
+    return (
+        _ManagedTensor.from_address(context.captured).deleter
+        if context.invoker in deleters.of_dlpack
+        else None
+    )
+
+
+@functools.cache
+def _torch_dlpack_deleter() -> int | None:
+    torch = sys.modules["torch"]
+    with torch._C.DisableTorchFunction():
+        return _dlpack_deleter(torch.from_dlpack(torch.zeros(1, device="cpu")).untyped_storage())
+
+
+def _is_imported_tensor(storage: Any) -> bool:
+    """Return whether `from_dlpack` has made a storage from another tensor, to which nothing leads from it."""
+    return (deleter := _dlpack_deleter(storage)) is not None and deleter == _torch_dlpack_deleter()
+
+
 def _ctypes_base(obj: Any) -> Any:
     # The rule for ctypes restores a value of `multiprocessing` in place, so that counts as an owner.
     if obj._b_needsfree_ or "_wrapper" in namespace_of(obj):
@@ -226,6 +252,8 @@ def source_of(chain: list[Any]) -> MemorySource:
             return MemorySource.PLAIN
         case BufferType.ARRAY:
             return MemorySource.PLAIN if last.flags.owndata else MemorySource.POINTER
+        case BufferType.STORAGE if _is_imported_tensor(last):
+            return MemorySource.POINTER
         case BufferType.STORAGE:
             return _source_of_storage(last)
         case BufferType.CTYPES if "_wrapper" in namespace_of(last):

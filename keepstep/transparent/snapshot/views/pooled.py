@@ -100,10 +100,12 @@ class PoolSurvey:
 
     Attributes:
         viewers: The pools whose views a restore must place, by key.
+        new_bases: `PooledBuffers.bases` of the pools that the last update has read.
     """
 
     def __init__(self) -> None:
         self.viewers: dict[int, PooledBuffers] = {}
+        self.new_bases: list[set[int]] = []
         self._buffers: weakref.WeakKeyDictionary[ItemPool, PooledBuffers] = weakref.WeakKeyDictionary()
         self._records: dict[ItemPool, PooledBuffers] = {}
         self._viewed: dict[int, _Listing] = {}  # by a pool's key: its blocks that the items of pools view
@@ -115,6 +117,7 @@ class PoolSurvey:
     def update(self, pools: list[ItemPool], keys: Set[int]) -> None:
         """Follow a walk, which has reached the addresses `keys`."""
         current = {pool: self._buffers.get(pool) or PooledBuffers(pool) for pool in pools if id(pool) in keys}
+        self.new_bases = [found.bases for pool, found in current.items() if pool not in self._buffers]
         self._buffers.update(current)
         records = {pool: found for pool, found in current.items() if pool.content is Content.RECORDS}
         self.viewers = {id(pool): found for pool, found in records.items() if found.listing}

@@ -79,6 +79,7 @@ class MemorySurvey:
         kept: The large read-only views in whose place a replacement keeps its own, by key.
         pickled: The objects that are captured by pickling.
         ruled: The objects whose rules restore memory.
+        viewed: The addresses of the bases of the walked views, and of those in new pools.
         omissions: Why a restore may separate a view from its owner, by the key of the view or of its pool.
     """
 
@@ -90,6 +91,7 @@ class MemorySurvey:
         self.pickled: list[Any] = []
         self.ruled: list[Any] = []
         self.omissions: dict[int, str] = {}
+        self.viewed: list[Set[int]] = []
         self.pools = PoolSurvey()
         self._bulk = bulk
         self._from_setup: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -114,11 +116,13 @@ class MemorySurvey:
         self.ruled = []
 
     def finish(self, heap: WalkedHeap) -> MemoryMap:
-        """Return the map of a walk, and set `omissions`."""
+        """Return the map of a walk, and set `viewed` and `omissions`."""
         pools = self.pools
         pools.update(self._bulk.pools(Content.RECORDS, Content.SEALED), heap.keys)
         bases = self._find_views()
         bases.update((key, BaseChain.of(object_at(key))) for key in pools.walked_storages(heap.keys))
+        viewed = {key for found in bases.values() for key in found.keys[1:]}
+        self.viewed = list(filter(None, [viewed, *pools.new_bases]))
         self.omissions = self._outdated_views(heap) if self.kept else {}
         copies = [key for key in self._copies if key in heap.keys] if self._copies else []
         if not bases and not pools.viewers:
