@@ -112,7 +112,7 @@ def is_exempt_module(name: str) -> bool:
 
 
 def has_exempt_objects(module: str) -> bool:
-    """Return whether the functions of a module and the instances of its classes are exempt, wherever they are.
+    """Return whether the values of a module and the instances of its classes are exempt, wherever they are.
 
     A snapshot holds the script's variables, but not an object of the script that only a library holds.
     """

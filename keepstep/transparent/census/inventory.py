@@ -113,9 +113,9 @@ class LibraryInventory:
             if installed_only and not exempt and not _is_installed(variables):
                 continue
             self._modules[id(module)] = module
-            if exempt:
+            if exemptions.has_exempt_objects(name):
                 self._exclude(variables.copy().values())
-            elif not self._covers(module):
+            elif not exempt and not self._covers(module):
                 self._add_namespace(Namespace(name, "", variables))
         self._finish_adding()
 

@@ -37,8 +37,8 @@ RESTORED = {
         taken_later("numpy", "library global", "from_numpy"),
         taken_later("tensor", "library global", "tensor slice"),
         Piece("bytearray", "attribute", "numpy over a buffer", "library global", changed=(8,)),
-        Piece("cycle", "library global", "same object", "attribute"),
-        Piece("changing class", "attribute", "same object", "library list"),
+        Piece("cycle", "library global", "same object", "global"),
+        Piece("changing class", "global", "same object", "library list"),
         held_in("library's cached result"),
     ],
     "pools": [
