@@ -263,6 +263,8 @@ class LibraryInventory:
                     seen[id(obj)] = obj
                     variables = objects.class_variables(obj).copy()
                     pending += [value for name, value in variables.items() if not exemptions.is_special(name)]
+                    if "<locals>" in class_location(obj)[1] and not covers(obj):
+                        yield obj, objects.probe_class, None
                 continue
             if kind is mutable and covers(obj):
                 if variable is not None:
@@ -278,7 +280,7 @@ class LibraryInventory:
                 if variable is not None and covers(obj):  # it is built anew if its code is replaced
                     self._note_weak_reference(variable, weakref.ref(obj))
                 pending += objects.function_state(obj)
-                if variable is not None and not obj.__dict__:
+                if variable is not None and not obj.__dict__ and not covers(obj):
                     self._attributes.add(id(obj.__dict__))
                     self._created.add(id(obj.__dict__))
             elif kind is memo:
@@ -440,6 +442,10 @@ class LibraryInventory:
             targets += [target for _, target in self._weak_targets(addresses)]
         functions = [target for target in targets if type(target) is types.FunctionType]
         return [*filter(self._is_mutable, found + targets), *functions]
+
+    def created_among(self, addresses: Set[int]) -> set[int]:
+        """Return the dicts that the census has just created. A snapshot may take one for a dead dict that it had."""
+        return set(filter(addresses.__contains__, self._created))
 
     def released(self) -> list[object]:
         """Return the libraries' mutable objects that were left to the snapshot, which no longer holds them."""

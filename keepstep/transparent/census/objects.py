@@ -6,10 +6,12 @@ import _random
 import array
 import contextlib
 import contextvars
+import ctypes
 import enum
 import functools
 import gc
 import io
+import mmap
 import sys
 import types
 import zlib
@@ -230,6 +232,33 @@ def _probe_stream(stream: Any) -> object:
     return None if stream.closed else (stream.tell(), hash(stream.getvalue()))
 
 
+def _probe_map(mapping: Any) -> object:
+    """Read only an anonymous map. Other processes write to a file, and reading one that they have cut short crashes."""
+    try:
+        mmap.mmap.size(mapping)
+    except ValueError:  # it is closed
+        return None
+    except OSError:  # it has no file
+        return _probe_buffer(mapping)
+    return None
+
+
+def _probe_ctypes(obj: Any) -> object:
+    """Read only numbers in memory of their own. Pointers and handles belong to the process."""
+    with memoryview(obj) as view:
+        is_data = obj._b_needsfree_ and view.format.lstrip("<>") in "?bBhHiIlLqQfd"
+    return _probe_buffer(obj) if is_data else None
+
+
+def probe_class(cls: type) -> object:
+    """Return a value that changes with the variables of a class."""
+    return [
+        (name, value if id(type(value)) in _PLAIN else id(value))
+        for name, value in class_variables(cls).copy().items()
+        if not (exemptions.is_special(name) or exemptions.is_made_on_first_use(name, value))
+    ]
+
+
 def _probe_array(values: Any) -> object:
     base = sys.modules["numpy"].ndarray
     size = base.nbytes.__get__(values)
@@ -273,6 +302,9 @@ _PROBES: tuple[tuple[type, Probe], ...] = (
     (_random.Random, lambda generator: hash(_random.Random.getstate(generator))),
     (bytearray, _probe_buffer),
     (array.array, _probe_buffer),
+    (mmap.mmap, _probe_map),
+    (ctypes.Array, _probe_ctypes),
+    (ctypes._SimpleCData, _probe_ctypes),
     (contextvars.ContextVar, _probe_context_variable),
     (types.GeneratorType, lambda generator: generator.gi_frame and generator.gi_frame.f_lasti),
 )

@@ -30,6 +30,7 @@ class SharedObjects:
 
     def after_walk(self, new_addresses: Sequence[Set[int]]) -> None:
         """Follow the objects that have just entered or left the snapshot."""
+        new_addresses = [*new_addresses, self._inventory.created_among(self._heap.addresses())]
         entered = [obj for obj in self._inventory.mutable_among(new_addresses) if self._is_copied(obj)]
         # The census has not watched an object while the snapshot held it, so it may have changed.
         self._adopt(entered + self._inventory.released())

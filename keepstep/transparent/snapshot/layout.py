@@ -112,6 +112,9 @@ class InstanceLayout:
                 slot.__delete__(obj)
         if self.base is not object and not self.is_immutable:
             self._fill_items(obj, items)
+        if self.cls is OrderedDict and head[1] is None and not items and gc.get_referents(obj):
+            # It has had items in this process only, so `head` has given it an attribute dict.
+            cpython.replace_field(obj, obj.__dict__, EMPTY)
 
     def _fill_items(self, obj: Any, items: list[Any]) -> None:
         base, old = self.base, self.items(obj)

@@ -260,6 +260,8 @@ class HeapWalker:
         """Update the object's node and entry. Returns None if that must wait for the late phase."""
         watched: list[Any] | None = None
         stamp = None
+        if entry is not None and entry.type_address != id(type(obj)) and key not in self.capture.bulk.tracked:
+            self.capture.bulk.exact.discard(key)  # that was about a dead object at this address
         try:
             if key in self.capture.named:
                 description = self._describe_stored(obj)

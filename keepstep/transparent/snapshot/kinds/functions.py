@@ -75,9 +75,9 @@ class Functions(ObjectKind):
         code, closure = restore.values(node.children[:2])
         if code is None and existing is None:
             existing = load(declared_module, qualname)
-        if name == "<lambda>" and existing is not None and code not in (None, existing.__code__):
-            existing = None  # the node's name fits all lambdas on one line
         if existing is not None and cpython.same_items(existing.__closure__ or (), list(closure or ())):
+            if name == "<lambda>" and code not in (None, existing.__code__):
+                existing.__code__ = code  # the node's name fits all lambdas on one line
             return existing
         function = FunctionType(code, restore.globals_of(module), name, closure=closure)
         function.__qualname__, function.__module__ = qualname, declared_module

@@ -249,7 +249,10 @@ class Named(ObjectKind):
         if find(parent, attribute) is obj:
             return by_name(parent, attribute)
         namespace = namespace_of(obj)
-        is_native = BuiltinFunctionType in map(type, namespace.values()) and "__builtins__" not in namespace
+        is_native = any(
+            type(value) is BuiltinFunctionType and value.__module__ for value in namespace.values()
+        )
+        is_native = is_native and "__builtins__" not in namespace
         is_made_by_hand = type(obj) is ModuleType and "__file__" not in namespace and not is_native
         # Any other is a library's stand-in for a module, or a part of an extension module.
         held = {GLOBALS: namespace} if is_made_by_hand or _is_loaded_file(namespace) else None

@@ -14,6 +14,7 @@ import time
 from array import array
 from collections.abc import Iterator, Set
 from dataclasses import dataclass, replace
+from types import BuiltinMethodType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -190,9 +191,7 @@ class Bulk:
             pool = self._encode(record_pool(items, self.reducer))
         except Exception:  # any item that cannot be pooled is reported when it is walked
             return None
-        if addresses_among(
-            gc.get_referents(*(part for _, part in pool.parts.instances(lambda cls: cls is dict)))
-        ):
+        if _has_hidden_references(pool):
             return None
         pool.checks = FULL_CHECKS
         return Column(items, pool)
@@ -309,6 +308,15 @@ class Bulk:
                 replace(column, pool=successor) if column.pool is pool else column for column in columns
             ]
         return keys
+
+
+def _has_hidden_references(pool: ItemPool) -> bool:
+    """Return whether a pool refers to objects by `id()` or through bound methods, where a restore cannot put them back."""
+    methods = pool.parts.instances(lambda cls: cls is BuiltinMethodType)
+    if any(type(method.__self__).__hash__ is None for _, method in methods):
+        return True
+    dicts = [part for _, part in pool.parts.instances(lambda cls: cls is dict)]
+    return bool(addresses_among(gc.get_referents(*dicts)))
 
 
 def _select(pool: ItemPool, items: list[Any]) -> Column | None:

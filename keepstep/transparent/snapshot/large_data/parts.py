@@ -9,7 +9,7 @@ import enum
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, compress, count, repeat
-from types import BuiltinFunctionType, FunctionType
+from types import FunctionType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -19,7 +19,7 @@ from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import per_class, type_name
 
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(cpython.EMPTY)})
-_PICKLED_BY_NAME = (type, enum.Enum, FunctionType, BuiltinFunctionType)
+_PICKLED_BY_NAME = (type, enum.Enum, FunctionType)
 
 
 @per_class

@@ -1,0 +1,43 @@
+"""A new object at the address of a dead one does not take on that one's treatment."""
+
+from tests.unit.transparent.snapshot.running import assert_restorable, write_script
+
+AT_ADDRESS = """
+    import collections, itertools
+    def at_address(address, make):
+        others = []
+        while id(made := make()) != address:
+            others.append(made)
+            if len(others) == 100_000:  # a restore may have kept the old object alive
+                break
+        return made
+"""
+
+
+def test_iterator_in_the_place_of_a_walked_large_list_keeps_its_source(tmp_path):
+    source = """
+    numbers = itertools.count()
+    class Large(list):  # unlike a plain list, it returns its memory at once
+        __slots__ = ()
+    held = [Large([numbers] * 1100)]
+    seen = []
+    for step in range(3):
+        commit()
+        if step == 0:
+            held[0:] = [at_address(id(held.pop()), lambda: itertools.tee(numbers, 1)[0])]
+        seen.append((next(numbers), next(held[0])))
+    report(seen)
+    """
+    assert_restorable(write_script(tmp_path, AT_ADDRESS + source), tmp_path)
+
+
+def test_empty_table_of_hooks_in_the_place_of_a_filled_one_is_restored(tmp_path):
+    source = """
+    held = [collections.OrderedDict(a=1)]
+    for step in range(2):
+        commit()
+        if step == 0:
+            held[0:] = [at_address(id(held.pop()), collections.OrderedDict)]
+    report(held)
+    """
+    assert_restorable(write_script(tmp_path, AT_ADDRESS + source), tmp_path)
