@@ -88,6 +88,7 @@ NOT_DRILLED_HERE = {
     "representations.py": "drilled in test_verification.py",
     "scoreboard.py": "a module",
     "services.py": "drilled in test_services.py",
+    "shared_memory.py": "drilled in test_shared_memory.py",
     "shared_setup.py": "drilled in test_setup_results.py",
     "sqlite_rows.py": "drilled in test_sqlite.py",
     "stuck.py": "hangs on purpose",
