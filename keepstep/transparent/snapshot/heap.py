@@ -40,8 +40,8 @@ from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.threads import HelperThreads
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import fall_back_to_pickling
-from keepstep.transparent.snapshot.kinds.namespaces import holds_script_variables
 from keepstep.transparent.snapshot.kinds.referents import write_held
+from keepstep.transparent.snapshot.kinds.selected_variables import holds_script_variables
 from keepstep.transparent.snapshot.kinds.torch_fields import in_restore_order
 from keepstep.transparent.snapshot.modules import UserModules, is_user_module, load, module_of, namespace_of
 from keepstep.transparent.snapshot.rules import rule_for

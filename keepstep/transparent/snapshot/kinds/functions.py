@@ -44,7 +44,8 @@ class Functions(ObjectKind):
         if found and not is_users:
             return by_name(*location)  # the census watches its state
         if module is None:
-            return describe_unimported(obj)
+            # An isolated heap treats all code as a library's.
+            return process_local(obj, code.co_qualname) if capture.isolated else describe_unimported(obj)
         if module.startswith(_WRAPPING_PACKAGES):
             return describe_wrapper(obj)
         if module.startswith("keepstep."):  # its closure has none of the script's state

@@ -13,7 +13,8 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.kinds.base import Description, Validity, process_local
-from keepstep.transparent.snapshot.kinds.namespaces import GLOBALS, holds_script_variables
+from keepstep.transparent.snapshot.kinds.namespaces import GLOBALS
+from keepstep.transparent.snapshot.kinds.selected_variables import holds_script_variables
 
 _WRAPPED = "__wrapped__"
 _CODE = "<code>"
