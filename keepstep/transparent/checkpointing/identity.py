@@ -15,7 +15,7 @@ import os
 import platform
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
 
@@ -31,6 +31,7 @@ DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
 ARGUMENTS, VERSIONS, CODE = "arguments", "versions", "code"
 
 _MAX_LISTED = 5
+_LOADED = "file "  # with a path, in place of a module's name
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,13 +100,22 @@ class IdentityObserver:
             variables = object.__getattribute__(module, "__dict__")  # a lazy module must not load
             path = variables.get("__file__")
             if is_users(module):
-                if isinstance(path, str) and (text := _imported_text(path)) is not None:
-                    path = os.path.realpath(path).removeprefix(self._root + os.sep)
-                    self._sources.setdefault(path, _digest(text))
-                    packed = base64.b64encode(zlib.compress(text, 1)).decode()
-                    self._texts.setdefault(variables.get("__name__", name), [path, packed])
+                if isinstance(path, str):
+                    self._note_source(variables.get("__name__", name), path)
             elif version := _version(name, variables):
                 self._libraries[name] = version
+
+    def note_loaded_files(self, paths: Set[str]) -> None:
+        """Add the files that the script has loaded by path. A resume applies their edits without a flag."""
+        for path in paths - self._seen:
+            self._seen.add(path)
+            self._note_source(_LOADED + path, path)
+
+    def _note_source(self, module: str, path: str) -> None:
+        if (text := _imported_text(path)) is not None:
+            path = os.path.realpath(path).removeprefix(self._root + os.sep)
+            self._sources.setdefault(path, _digest(text))
+            self._texts.setdefault(module, [path, base64.b64encode(zlib.compress(text, 1)).decode()])
 
     def identity(self, inputs: bytes = b"") -> ScriptIdentity:
         """Return the identity so far."""
@@ -153,7 +163,7 @@ class IdentityObserver:
     ) -> dict[str, SourceEdit]:
         found = {}
         for module, (name, packed) in saved.texts.items():
-            if name in changed:
+            if name in changed and not (module.startswith(_LOADED) and changed[name] is None):
                 with contextlib.suppress(SyntaxError, ValueError, RecursionError):
                     found[module] = _edit(os.path.join(self._root, name), packed, changed[name] or b"")
         return found
@@ -174,7 +184,11 @@ class IdentityObserver:
     def _source_changes(self, saved: ScriptIdentity) -> Iterator[IdentityChange]:
         changed = self._changed_sources(saved)
         edits = {edit.path: edit for edit in self._edits_among(saved, changed).values()}
+        listed = {name for name, _ in saved.texts.values()}
+        imported = {name for module, (name, _) in saved.texts.items() if not module.startswith(_LOADED)}
         for name, text in changed.items():
+            if name in listed - imported:
+                continue
             path = os.path.join(self._root, name)
             difference = f"{path} is missing" if text is None else f"{path} has changed"
             if path not in edits:

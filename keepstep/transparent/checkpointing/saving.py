@@ -32,6 +32,7 @@ from keepstep.transparent.early_abort import EarlyAbort
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
+from keepstep.transparent.snapshot.modules import loaded_files
 from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
@@ -84,6 +85,7 @@ class SnapshotCheckpointer:
         input_recorder.stop()
         try:
             self._models.note(point)
+            self.observer.note_loaded_files(loaded_files)
             if len(sys.modules) != self._module_count:
                 self._module_count = len(sys.modules)
                 self.observer.note_modules(is_user_module)

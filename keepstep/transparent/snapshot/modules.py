@@ -25,6 +25,8 @@ _LIBRARIES = frozenset(
 )
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _module_name, _qualified_name = vars(type)["__module__"].__get__, vars(type)["__qualname__"].__get__
+#: The paths of the user's files whose globals a snapshot has held, although they are no imported modules.
+loaded_files: set[str] = set()
 
 
 @functools.cache

@@ -9,7 +9,7 @@ import gc
 import os
 import sys
 from collections.abc import Sequence
-from types import ModuleType
+from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
 from keepstep.transparent.cpython import EMPTY
@@ -35,12 +35,14 @@ from keepstep.transparent.snapshot.kinds.selected_variables import (
     special_class_variables,
     special_variables,
 )
+from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import (
     class_location,
     find,
     find_class,
     is_defined_in_c,
     load,
+    loaded_files,
     module_of,
     namespace_of,
 )
@@ -71,6 +73,7 @@ def describe_namespace(namespace: dict[Any, Any], capture: CaptureContext) -> De
     if (module := module_of(namespace)) is None:
         if capture.isolated or not is_loaded_file(namespace):
             return None
+        loaded_files.add(str(namespace.get("__file__")))
         # Loaders often make up a random module name.
         name = _FILE + os.path.basename(namespace.get("__file__", ""))
         return _described(name, {}, module_variables(namespace) | special_variables(namespace))
@@ -150,6 +153,13 @@ class StandIns(ObjectKind):
         return process_local(original, original.__name__)
 
 
+def _is_plain_class(cls: type) -> bool:
+    """Return whether `cls` is written in Python, and has no metaclass that manages its data."""
+    has_native_constructor = type(namespace_of(cls).get("__new__")) is BuiltinFunctionType
+    is_native = is_defined_in_c(cls) or has_native_constructor or layout_of(cls) is None
+    return type(cls) in (type, abc.ABCMeta) and not is_native
+
+
 class Classes(ObjectKind):
     """A class. It is never built, so a replacement must have run its definition."""
 
@@ -169,10 +179,8 @@ class Classes(ObjectKind):
         if is_users and not issubclass(obj, enum.Enum):
             children = [variables]
             capture.class_dicts[id(variables)] = _CLASS + name
-        elif not capture.isolated and (
-            is_users or (type(obj) in (type, abc.ABCMeta) and not is_defined_in_c(obj))
-        ):
-            # No variable of a module leads the census to such a class. Other metaclasses manage their classes' data.
+        elif not capture.isolated and (is_users or _is_plain_class(obj)):
+            # No variable of a module leads the census to such a class.
             held[_DATA] = variables
             capture.class_dicts[id(variables)] = _CLASS_DATA + name
             for method in methods_of(variables):

@@ -53,3 +53,12 @@ def test_two_classes_that_are_restored_as_one_are_reported(tmp_path):
     script = write_script(tmp_path, source)
     record(script, tmp_path)
     assert "Counter and another one were restored as one" in restore(script, tmp_path)[1]["outcome"]
+
+
+def test_class_of_an_extension_has_no_captured_data(tmp_path):
+    source = """
+        from safetensors import safe_open
+        commit()
+        report([node.held for node in heap.image().table.values() if node.name == "builtins.safe_open"])
+    """
+    assert record(write_script(tmp_path, source), tmp_path)["outcome"] == "[None]"
