@@ -190,6 +190,10 @@ class Builder:
     def build(self) -> Any:
         """Build all objects, and return that of the root."""
         order = self._children_first()
+        # The store finds these through this process's optimizers, whose attributes any `fill` may overwrite.
+        for key in order:
+            if self._table[key].kind == "stored":
+                self._obtain(key)
         changed_pools = restore_shared_parts(self.image, self._obtain)
         for key in order:
             obj = self._obtain(key)

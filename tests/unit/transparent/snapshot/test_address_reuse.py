@@ -1,5 +1,7 @@
 """A new object at the address of a dead one does not take on that one's treatment."""
 
+from keepstep.transparent.snapshot import Heap
+from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import assert_restorable, write_script
 
 AT_ADDRESS = """
@@ -41,3 +43,23 @@ def test_empty_table_of_hooks_in_the_place_of_a_filled_one_is_restored(tmp_path)
     report(held)
     """
     assert_restorable(write_script(tmp_path, AT_ADDRESS + source), tmp_path)
+
+
+def test_stored_object_is_looked_up_before_its_holder_is_overwritten():
+    """The attributes of a later phase's optimizer may have the address, and so the origin, of any earlier dict."""
+    state = []
+    attributes = {"other": 1}
+
+    class Store(InlineStorages):
+        def named(self):
+            return {id(state): "state"}
+
+        def resolve(self, name):
+            return attributes[name]
+
+    heap = Heap(Store(), isolated=True)
+    heap._roots = lambda frames, extra: {"attributes": attributes, "<extra>": extra}
+    heap.capture([], state)
+    image = heap.image()
+    attributes["state"] = state
+    assert heap.restore(image, []) is state and attributes == {"other": 1}
