@@ -32,6 +32,14 @@ def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str | None:
     return "it ran out of nodes" if end.exit_code == EXIT_TEMPFAIL and not end.by else None
 
 
-def is_stalled(earlier_steps: Sequence[int], step: int) -> bool:
-    """Return whether to stop requeuing, given the newest checkpoint's step at each earlier requeue and now."""
-    return sum(earlier >= step for earlier in (0, *earlier_steps)) > MAX_REQUEUES_WITHOUT_PROGRESS
+def is_stalled(checkpoints: Sequence[str]) -> bool:
+    """Return whether to stop requeuing, because too many runs in a row have saved nothing to resume from.
+
+    Steps cannot be compared, because their numbers restart at 0 after a resize or a script's own resume.
+
+    Args:
+        checkpoints: For each run up to this one, the name of the checkpoint that a resume would have loaded
+            after it, or "" if there was none.
+    """
+    runs = MAX_REQUEUES_WITHOUT_PROGRESS + 1
+    return len(checkpoints) >= runs and {*checkpoints[-runs:]} <= {"", *checkpoints[:-runs]}

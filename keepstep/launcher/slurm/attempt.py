@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -87,15 +88,16 @@ class SlurmAttempt:
             self.token_file.unlink(missing_ok=True)
             self._file("ended").touch()
 
-    def record_requeue(self, step: int) -> None:
-        """Record the newest checkpoint's step. Raises OSError."""
-        self._file(f"requeued-{step}").touch()
+    def record_requeue(self, checkpoint: str) -> None:
+        """Record the checkpoint to resume from. The file is empty, to fit on a full disk. Raises OSError."""
+        self._file(f"requeued-{checkpoint}").touch()
 
-    def earlier_requeues(self) -> list[int]:
-        """Return the steps that earlier attempts recorded."""
-        parts = (path.name.split(".") for path in self.folder.glob(f"{self.job}.*.requeued-*"))
-        steps = {restarts: kind.removeprefix("requeued-") for _, restarts, kind, *_ in parts}
-        return [int(step) for at, step in steps.items() if at != str(self.restarts) and step.isdecimal()]
+    def earlier_requeues(self) -> list[str]:
+        """Return the checkpoints that earlier attempts recorded, oldest first."""
+        pattern = re.compile(rf"{re.escape(self.job)}\.([0-9]+)\.requeued-(.*)")
+        matches = (pattern.fullmatch(path.name) for path in self.folder.glob(f"{self.job}.*"))
+        checkpoints = {int(match[1]): match[2] for match in matches if match}
+        return [checkpoints[restarts] for restarts in sorted(checkpoints) if restarts < self.restarts]
 
     def _file(self, kind: str) -> Path:
         return self.folder / f"{self.job}.{self.restarts}.{kind}"

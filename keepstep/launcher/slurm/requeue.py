@@ -11,7 +11,7 @@ from keepstep.client.job import request
 from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
 from keepstep.errors import KeepstepError
 from keepstep.launcher.slurm.attempt import SlurmAttempt
-from keepstep.ledger.checkpoints import list_checkpoints
+from keepstep.ledger.checkpoints import ListedCheckpoint, list_checkpoints
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
 
@@ -39,11 +39,14 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
     Args:
         counted: Whether this requeue counts towards the limit on runs without progress.
     """
-    subject, step = f"Slurm job {attempt.job}", newest_step(attempt)
+    subject = f"Slurm job {attempt.job}"
+    checkpoint = checkpoint_to_resume(attempt)
+    name = "" if checkpoint is None else checkpoint.name
+    saved = "without a checkpoint" if checkpoint is None else f"with a checkpoint of step {checkpoint.step}"
     if not attempt.requeue:
         log_line(f"{reason}; {subject} is not requeued, because --no-requeue is set", "error")
         return False
-    if counted and is_stalled(attempt.earlier_requeues(), step):
+    if counted and is_stalled([*attempt.earlier_requeues(), name]):
         count = MAX_REQUEUES_WITHOUT_PROGRESS + 1
         log_line(
             f"{reason}; {subject} is not requeued: {count} runs in a row saved no new checkpoint", "error"
@@ -51,14 +54,14 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
         return False
     with contextlib.suppress(OSError):  # a full disk must not keep the job out of the queue
         if counted:
-            attempt.record_requeue(step)
+            attempt.record_requeue(name)
     until_s = time.monotonic() + TIMEOUT_S
     while True:
         try:
             # scontrol would also revive a job that was cancelled, or interrupt the next attempt.
             record = jobs.describe(attempt.job)
             if record and record.restarts == attempt.restarts and (record.is_active or record.script_killed):
-                log_line(f"{reason}: requeuing {subject}, which resumes at step {step}", "warning")
+                log_line(f"{reason}: requeuing {subject} {saved}", "warning")
                 jobs.requeue(attempt.job)
         except SchedulerError as error:
             if "pending execution" in error.stderr:  # another node was faster
@@ -72,10 +75,11 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
             return True
 
 
-def newest_step(attempt: SlurmAttempt) -> int:
-    """Return the step of the newest checkpoint, or 0."""
+def checkpoint_to_resume(attempt: SlurmAttempt) -> ListedCheckpoint | None:
+    """Return the checkpoint that a resume tries first: the newest, preferably without NaN weights."""
     try:
         entries = list_checkpoints(Path(attempt.checkpoint_dir)) if attempt.checkpoint_dir else []
     except OSError:
-        return 0
-    return next((entry.step for entry in entries if not entry.problem), 0)
+        return None
+    usable = (entry for entry in entries if not entry.problem and not entry.abandoned)
+    return min(usable, key=lambda entry: entry.has_nan, default=None)

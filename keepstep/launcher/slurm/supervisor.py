@@ -31,7 +31,7 @@ from keepstep.launcher.slurm import node
 from keepstep.launcher.slurm.attempt import SlurmAttempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
-from keepstep.launcher.slurm.requeue import LogLine, newest_step, request_stop, requeue
+from keepstep.launcher.slurm.requeue import LogLine, checkpoint_to_resume, request_stop, requeue
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
@@ -268,7 +268,7 @@ class _Supervisor:
         code = EXIT_TEMPFAIL if end is None else end.exit_code
         if not code:
             return 0
-        if not self._requeue(end) and newest_step(self._attempt):
+        if not self._requeue(end) and checkpoint_to_resume(self._attempt):
             directory = shlex.quote(self._attempt.checkpoint_dir)
             self._log_line(f"to resume in a new Slurm job, pass --checkpoint-dir {directory}", "info")
         return EXIT_USAGE if self._rejected else code

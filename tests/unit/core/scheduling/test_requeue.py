@@ -27,15 +27,18 @@ def test_only_endings_that_a_new_allocation_can_fix_are_requeued(
 
 
 @pytest.mark.parametrize(
-    ("earlier", "step", "stalled"),
+    ("checkpoints", "stalled"),
     [
-        ([0], 0, False),
-        ([0, 0], 0, True),
-        ([0, 0], 5, False),
-        ([5, 5], 5, False),
-        ([5, 5, 5], 5, True),
-        (range(99), 99, False),
+        (["", ""], False),
+        (["", "", ""], True),
+        (["", "", "a"], False),
+        (["a", "a", "a"], False),
+        (["a", "a", "a", "a"], True),
+        (["a", "a", "", ""], True),
+        (["a", "b", "a", "a", "a"], True),
+        (["a", "a", "a", "b", "b", "b"], False),
+        ([str(step) for step in range(99)], False),
     ],
 )
-def test_third_run_without_a_new_checkpoint_is_the_last(earlier: list[int], step: int, stalled: bool) -> None:
-    assert is_stalled(earlier, step) == stalled
+def test_third_run_without_a_new_checkpoint_is_the_last(checkpoints: list[str], stalled: bool) -> None:
+    assert is_stalled(checkpoints) == stalled
