@@ -6,16 +6,18 @@ On a terminal, a live status table stays below the output.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import queue
 import select
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
 from keepstep.escaping import for_log, for_terminal
+from keepstep.launcher.tracebacks import OutputLine, TracebackFilter
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -83,8 +85,9 @@ class Terminal:
         self._err = _Descriptor(err or sys.stderr)
         self._draw = draw if self._out.isatty() else None
         self._progress = progress if self._draw is None else None
-        self._lines: queue.Queue[tuple[str, bool, str] | None] = queue.Queue(MAX_QUEUED_LINES)
+        self._lines: queue.Queue[OutputLine | None] = queue.Queue(MAX_QUEUED_LINES)
         self._dropped = 0
+        self._is_closed = False  # the writer thread has taken the last item
         self._last_progress = ""
         self._thread = threading.Thread(target=self._work, name="keepstep-console", daemon=True)
         self._thread.start()
@@ -103,7 +106,7 @@ class Terminal:
             self._put(f"keepstep: {mark}{line}", level == "error", _STYLES.get(level, ""))
 
     def line(self, text: str, *, error: bool = False) -> None:
-        """Print a line of worker output unchanged."""
+        """Print a line of worker output. It is unchanged, unless it repeats a traceback."""
         self._put(text, error, "")
 
     def close(self) -> None:
@@ -117,7 +120,7 @@ class Terminal:
 
     def _put(self, text: str, error: bool, style: str) -> None:
         try:
-            self._lines.put_nowait((text, error, style))
+            self._lines.put_nowait(OutputLine(text=text, error=error, style=style))
         except queue.Full:
             self._dropped += 1
 
@@ -133,23 +136,34 @@ class Terminal:
             self._discard()  # the reader has exited (`| head`); the job continues without output
 
     def _discard(self) -> None:
-        while self._lines.get() is not None:
+        while not self._is_closed and self._lines.get() is not None:
             pass
+
+    def _batches(self, *, has_one_file: bool) -> Iterator[list[OutputLine]]:
+        """Yield the lines to print until `close`, and an empty list at least every `REFRESH_S` while idle."""
+        tracebacks = TracebackFilter(has_one_file=has_one_file)
+        while True:
+            try:
+                line = self._lines.get(timeout=REFRESH_S)
+            except queue.Empty:
+                yield tracebacks.overdue(time.monotonic())
+                continue
+            if line is None:
+                self._is_closed = True
+                yield tracebacks.overdue(math.inf)
+                return
+            now_s = time.monotonic()
+            yield [*tracebacks.feed(line, now_s), *tracebacks.overdue(now_s)]
 
     def _work_plain(self) -> None:
         progress_due_s = time.monotonic() + PLAIN_PROGRESS_S
-        while True:
-            try:
-                item = self._lines.get(timeout=max(0.0, progress_due_s - time.monotonic()))
-            except queue.Empty:
+        for lines in self._batches(has_one_file=os.path.sameopenfile(self._out.fileno(), self._err.fileno())):
+            for line in lines:
+                self._write(line.text, line.error)
+            self._report_dropped()
+            if time.monotonic() >= progress_due_s and self._lines.empty() and not self._is_closed:
                 progress_due_s = time.monotonic() + PLAIN_PROGRESS_S
                 self._show_progress()
-                continue
-            if item is None:
-                return
-            text, error, _ = item
-            self._write(text, error)
-            self._report_dropped()
 
     def _show_progress(self) -> None:
         text = self._progress() if self._progress is not None else ""
@@ -176,14 +190,9 @@ class Terminal:
         console = Console(file=cast(TextIO, self._out), soft_wrap=True)
         with Live(console=console, auto_refresh=False, transient=True) as live:
             drawn_s = 0.0
-            while True:
-                try:
-                    item = self._lines.get(timeout=REFRESH_S)
-                    if item is None:
-                        return
-                    console.print(script_output(item[0], style=item[2]), soft_wrap=True)
-                except queue.Empty:
-                    pass
+            for lines in self._batches(has_one_file=True):
+                for line in lines:
+                    console.print(script_output(line.text, style=line.style), soft_wrap=True)
                 if time.monotonic() - drawn_s >= REFRESH_S:
                     live.update(draw(), refresh=True)
                     drawn_s = time.monotonic()

@@ -52,7 +52,7 @@ def test_effects_without_a_journal_are_reported(tmp_path):
     job = dataclasses.replace(ROTATING, arguments=["--memmap", "--raises"], options=("--max-restarts", "1"))
     outcome = run_protected(tmp_path / "job", job, [Kill(5, at="end", ranks=(0,))])
     assert "counts0 is a writable memory map" in file_reasons(outcome)[0]
-    assert "a step was counted twice. Keepstep: this code ran twice" in outcome.console
+    assert "a step was counted twice: this code ran twice" in outcome.console
     assert outcome.exit_code == 1
 
 

@@ -269,7 +269,7 @@ def _hardware_failed(state: JobState, worker: Worker, event: ScriptFailed, now_s
     state.kill(event.worker, event.summary)
     if state.lifecycle.over is not None or state.recovery.unrestorable:
         # The error has recurred too often, so the user has to look for it in the script.
-        state.log(event.traceback.rstrip(), "error")
+        state.log(f"the last error was\n{event.traceback}".rstrip(), "error")
     incident = state.incident
     if incident is not None and sum(victim.cause == "hardware" for victim in incident.victims) == 1:
         lines = event.traceback[-MAX_TRACEBACK_CHARS:].splitlines()

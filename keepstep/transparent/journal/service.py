@@ -32,10 +32,6 @@ TOO_MANY_OPERATIONS = (
     f"the script makes more than {LIMITS_TEXT}, between two steps, and a replacement would repeat the later ones. "
     "Write fewer files, or append in larger pieces"
 )
-RAN_TWICE = (
-    "Keepstep: this code ran twice, because this worker replaces one that was lost since the last "
-    "optimizer.step(). The error may come from an effect of the first run."
-)
 RESUMED = (
     "Keepstep: the job has resumed from a checkpoint, and the code after it ran twice. The error may come from "
     "what the first run did to this file."
@@ -64,7 +60,7 @@ class FileJournal:
         self._host = ""
         self._writer: JournalWriter | None = None
         self._interceptor: interception.Interceptor | None = None
-        self._repeating = self._resumed = False
+        self._resumed = False
         self._forgiven: set[str] = set()
         self._excepthook = sys.excepthook
 
@@ -75,12 +71,12 @@ class FileJournal:
         history = History.decode(record.route.files)
         self._resumed = history.pauses is not None
         # A migration's source has stopped at the commit point.
-        self._repeating = not generation.fresh and not generation.planned
-        if self._repeating or self._resumed:
+        is_repeating = not generation.fresh and not generation.planned
+        if self._resumed:
             self._excepthook, sys.excepthook = sys.excepthook, self._explain
-        if self._repeating:
+        if is_repeating:
             interceptor.on_other_thread = self._report_thread
-        for path in _written_maps(history.started_ns) if self._repeating else ():
+        for path in _written_maps(history.started_ns) if is_repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
         if record.journal:
             journal = SegmentJournal.decode(record.journal)
@@ -103,9 +99,7 @@ class FileJournal:
         interceptor.end_segment()
         interceptor.end_replay()
         interceptor.on_other_thread = None
-        if self._repeating and not self._resumed and sys.excepthook == self._explain:
-            sys.excepthook = self._excepthook
-        self._writer, self._repeating = None, False
+        self._writer = None
 
     def close(self) -> None:
         """Stop journaling for good."""
@@ -174,8 +168,8 @@ class FileJournal:
         return True
 
     def _explain(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if self._repeating or (isinstance(error, OSError) and error.filename is not None):
-            error.add_note(RAN_TWICE if self._repeating else RESUMED)
+        if isinstance(error, OSError) and error.filename is not None:
+            error.add_note(RESUMED)
         self._excepthook(kind, error, trace)
 
 

@@ -57,6 +57,7 @@ def test_recurring_exception_ends_the_job_with_its_exit_code(run, mode):
     [end] = job.ledger("end")
     assert end["by"] == "script" and "worker 1 at step 7: ValueError" in end["reason"]
     assert "in bad_batch" in job.output.partition("the retry has failed")[2]
+    assert job.output.count("Traceback (most recent call last)") == 1 and "ran twice" not in job.output
     assert "the exit handler ran" in job.output
     assert [failure["supported"] for failure in failures_of(job)] == [False]
     assert "1 incident, 7 steps lost" in job.output

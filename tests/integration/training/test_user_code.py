@@ -94,6 +94,10 @@ def test_script_error_ends_the_job_with_its_traceback_after_one_retry(tmp_path: 
         job.output.index("ended with exit code 1"),
     )
     assert trace < job.output.index("{}['lost key']") < summary
+    assert job.output.count("Traceback (most recent call last)") == 1, job.output
+    logs = [path.read_text() for path in (job.run_dir / "logs").glob("*.stderr")]
+    assert sum("{}['lost key']" in text for text in logs) == 2
+    assert "{}['lost key']" in job.ledger("incident_closed")[0]["evidence"]["traceback"]
     assert len(job.ledger("generation")) == 2
 
 

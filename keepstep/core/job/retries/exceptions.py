@@ -34,6 +34,10 @@ from keepstep.core.text import error_line
 GATHER_S = 3.0  # how long the other ranks have, after each exception, to raise one too
 MAX_RETRIES = 5
 BUDGET_PERIOD_S = 3600.0
+RAN_TWICE = (
+    "this code ran twice, because the worker replaces one that was lost since the last optimizer.step(). "
+    "The error may come from an effect of the first run"
+)
 
 
 def exception_raised(state: JobState, event: ExceptionRaised, now_s: float) -> None:
@@ -173,12 +177,17 @@ def _fail_recovery(state: JobState, errors: Sequence[ExceptionRaised], now_s: fl
         state.log(
             f"{state.name(error.worker)}: {error_line(error.summary)}\n{error.traceback}".rstrip(), "error"
         )
+        _note_repetition(state, error)
         state.recovery.last_exit_code = error.exit_code
         reason = f"it raised an exception while it repeated step {error.step} ({error_line(error.summary)})"
         failure = RestoreFailed(
             worker=error.worker, rank=state.member_ranks[error.worker], reason=reason, retry=False
         )
         restore_failed(state, failure, now_s)
+
+
+def _note_repetition(state: JobState, error: ExceptionRaised) -> None:
+    state.log(f"{state.name(error.worker)}: {error_line(error.summary)}: {RAN_TWICE}", "warning")
 
 
 def _ending_of_failed_retry(
@@ -195,6 +204,10 @@ def _ending_of_failed_retry(
     original = earlier[rank]
     name = f"rank {rank}: worker {original.worker}"
     state.log(f"the retry has failed. The first error was in {name}\n{original.traceback}".rstrip(), "error")
+    # An error of the same type was raised in the first run too, so that run cannot be its cause.
+    repeated = next((error for error in errors if state.member_ranks[error.worker] == rank), original)
+    if state.transparent and repeated.summary.partition(":")[0] != original.summary.partition(":")[0]:
+        _note_repetition(state, repeated)
     if state.incident is not None and all(victim.cause == EXCEPTION for victim in state.incident.victims):
         state.incident.evidence[SCRIPT_ERROR] = True
     return _ending_for(state, original, name, errors[0].worker, now_s)

@@ -63,6 +63,20 @@ def test_job_ends_with_the_first_error(second_rank):
     assert job.persisted("incident_closed")[0]["evidence"]["script_error"]
 
 
+@pytest.mark.parametrize(
+    ("rank", "summary", "is_noted"),
+    [(1, "OSError: again", False), (1, "KeyError: exists", True), (0, "KeyError: exists", False)],
+    ids=["the same type", "another type", "a rank that ran it once"],
+)
+def test_only_a_new_error_of_a_retry_is_traced_to_the_first_run(rank, summary, is_noted):
+    job = with_shards("aa")
+    raise_in(job, 1)
+    replace_killed(job)
+    raise_in(job, rank, summary=summary)
+    assert "the retry has failed" in job.log_text()
+    assert ("ran twice" in job.log_text()) == is_noted
+
+
 def test_exception_of_only_restored_workers_does_not_excuse_a_real_failure():
     job = with_shards("aa")
     kill_rank(job, 1)
@@ -80,6 +94,7 @@ def test_exception_in_repeated_code_is_a_failed_recovery(max_restarts):
         replace_killed(job)
         raise_in(job, 1, wait_s=11.0)
     assert "raised an exception while it repeated step 5" in job.log_text()
+    assert job.log_text().count("OSError: first: this code ran twice") == 1
     assert "the script failed" not in job.log_text() and not refused(job)
     assert ("restarting all ranks" in job.log_text()) == bool(max_restarts)
 
