@@ -220,6 +220,11 @@ class Controller:
         }
 
     @property
+    def final_step(self) -> int:
+        """The number of steps with which training has finished, or 0."""
+        return int(self._machine.snapshot(0)["final_step"])
+
+    @property
     def unsaved_steps(self) -> int:
         """The committed steps that no checkpoint held when the job ended."""
         return self._machine.unsaved_steps()

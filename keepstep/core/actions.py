@@ -379,7 +379,7 @@ class StayForCheckpoint:
 
 @message("Say")
 class Log:
-    """Write a line to the console and the log. `level` is "info", "warning" or "error"."""
+    """Write a line to the console. `level` is "info", "warning", "error", or "debug" for simulations only."""
 
     text: str
     level: str = "info"

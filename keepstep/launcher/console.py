@@ -101,6 +101,8 @@ class Terminal:
 
     def log_line(self, text: str, level: str = "info") -> None:
         """Print a Keepstep message, escaped and with the "keepstep:" prefix. Errors go to stderr."""
+        if level == "debug":
+            return
         mark = "" if level == "info" else f"{level}: "
         for line in for_log(text):
             self._put(f"keepstep: {mark}{line}", level == "error", _STYLES.get(level, ""))

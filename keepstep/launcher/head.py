@@ -516,7 +516,7 @@ def _spec(options: RunOptions) -> JobSpec:
 
 
 def summary(controller: Controller, code: int, head: str, seconds: float) -> str:
-    """Return the job's last line: its result, the steps lost, and the ledger head for later verification."""
+    """Return the job's last line: its result, its steps, and the ledger head for later verification."""
     incidents = controller.incidents.all()
     lost = sum(int(incident.get("steps_lost") or 0) for incident in incidents)
     # An incident that has ended the job includes the steps that were not saved.
@@ -533,4 +533,6 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
     if lost and not incidents and controller.spec.checkpoints is not None:
         what += f", {counted(lost, 'step')} lost"
     ended = "finished" if code == 0 else f"ended with exit code {code}"
-    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; ledger head {head[:16]}"
+    if code == 0 and (steps := controller.final_step):
+        what = f"{counted(steps, 'step')}, {what}"
+    return f"job {controller.spec.job} {ended} after {seconds:.1f} s: {what}; history checksum {head[:16]}"

@@ -85,7 +85,7 @@ class CheckpointedJob(Job):
     def status(self) -> dict[str, Any]:
         """Return the live status, or {} if the controller does not answer."""
         try:
-            found = super().status() if "generation " in self.output else {}
+            found = super().status() if "all ranks start at" in self.output else {}
         except KeepstepError:
             return {}
         return found if found.get("live") else {}

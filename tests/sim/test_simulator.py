@@ -118,7 +118,7 @@ def test_reproduction_command_prints_the_same_trace(hash_seed: str) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "controller: generation 0" in done.stdout and "all invariants held" in done.stdout
+    assert "all ranks start at step 0" in done.stdout and "all invariants held" in done.stdout
     assert done.stdout.startswith("\n".join(outcome.trace))
 
 

@@ -100,7 +100,7 @@ def test_hugging_face_stream_accepts_more_steps_but_no_other_files(tmp_path: Pat
     first = run_protected(tmp_path / "first", job, [Kill(5)])
     edit(script, "44, 8", "45, 8")
     second = run_protected(tmp_path / "second", with_changes(job), after=first)
-    assert "all 45 steps are finished" in second.console, second.describe()
+    assert " s: 45 steps, " in second.console, second.describe()
     edit(script, "rows-*", "rows-[12]")
     assert_refused(
         run_protected(tmp_path / "third", with_changes(job), after=first), "a stream that depends on it"
@@ -127,7 +127,7 @@ def test_nothing_from_the_jobs_own_file_is_a_setting(tmp_path: Path, form: str) 
     advised = run_protected(
         tmp_path / "advised", replace(longer, checkpoints=tmp_path / "other"), after=first
     )
-    assert "all 4 steps are finished" in advised.console, advised.describe()
+    assert " s: 4 steps, " in advised.console, advised.describe()
 
 
 def test_replicas_that_a_change_has_split_are_not_saved(tmp_path: Path) -> None:

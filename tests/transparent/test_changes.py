@@ -122,7 +122,7 @@ def test_script_that_has_used_up_its_own_time_limit_is_told_how_to_continue(tmp_
     second = run_protected(tmp_path / "second", job, after=first)
     assert "without training a step" in second.console and FLAG in second.console, second.describe()
     third = run_protected(tmp_path / "third", replace(job, options=(FLAG,)), after=first)
-    assert "all 12 steps are finished" in third.console, third.describe()
+    assert " s: 12 steps, " in third.console, third.describe()
 
 
 def test_evaluation_that_crashed_the_job_is_mended(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_trainer_continues_with_more_steps_and_a_lower_rate(tmp_path: Path) -> N
     edit(script, "max_steps=25", "max_steps=40")
     edit(script, "learning_rate=3e-3", "learning_rate=1e-3")
     second = run_protected(tmp_path / "second", replace(job, options=(FLAG,)), after=first)
-    assert "all 40 steps are finished" in second.console and "rate 0.001" in second.console, second.describe()
+    assert " s: 40 steps, " in second.console and "rate 0.001" in second.console, second.describe()
 
 
 def test_frozen_weights_that_only_rank_0_loads_stay_as_saved(tmp_path: Path) -> None:

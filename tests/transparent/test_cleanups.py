@@ -93,7 +93,7 @@ class IsolatedJob(Job):
         }
 
     def await_steps(self) -> None:
-        self.until(lambda: "generation 0" in self.output, "the start")
+        self.until(lambda: "all ranks start at" in self.output, "the start")
         step = self.status()["step"] or 0
         self.until(lambda: (self.status()["step"] or 0) > step + 4, "further steps", poll_s=0.5)
 

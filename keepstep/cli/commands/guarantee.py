@@ -113,7 +113,9 @@ def verify(
     head: Annotated[
         list[str] | None,
         _text(
-            "--head", "Ledger head printed earlier, which the chain must contain. Can be repeated.", "HASH"
+            "--head",
+            "History checksum that the job printed, which the chain must contain. Can be repeated.",
+            "HASH",
         ),
     ] = None,
     public_key: Annotated[

@@ -313,7 +313,7 @@ def _migration_line(move: Mapping[str, Any]) -> str:
 
 def progress_line(status: Mapping[str, Any] | None) -> str:
     """Summarize the status in one line, for logs. `keepstep demo` matches these lines by their start."""
-    if status is None:
+    if status is None or status["state"] == "finished":  # the launcher's last line says so
         return ""
     if status["waiting_for"]:
         return f"{status['state']}: waiting for {status['waiting_for']}"
@@ -322,7 +322,7 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
     # Until a mode is chosen, steps and spares are unknown.
     if status["generation"] is None and (line := off or starting_line(status)):
         return line
-    line = f"{status['state']}: step {status['step']}, generation {status['generation']}, {counted(spares, 'spare')}"
+    line = f"{status['state']}: step {status['step']}, {counted(spares, 'spare')}"
     return f"{line}; {off}" if off else line
 
 

@@ -39,7 +39,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
     logged = reason if state.incident is None else state.incident.without_causes(reason)
-    state.log(f"generation {generation.number}: {logged}")
+    state.log(f"generation {generation.number}: {logged}" if generation.number else logged)
     update_mirrors(state, now_s)
     announce(state, reason)
     for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):

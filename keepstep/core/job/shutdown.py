@@ -22,7 +22,7 @@ from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.state.incident import MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.lifecycle import PendingExit
+from keepstep.core.state.lifecycle import FINISHED, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.text import error_line
 from keepstep.exit_codes import EXIT_USAGE
@@ -114,7 +114,7 @@ def begin_finish(state: JobState, event: WorkerFinished, now_s: float) -> None:
             state.finish.cut_short.setdefault(victim.rank, victim.worker)
     cut_short = {str(rank): worker for rank, worker in state.finish.cut_short.items()}
     state.persist("note", {"about": "finished", "step": event.step, "cut_short": cut_short})
-    state.log(f"all {event.step or ''} steps are finished".replace("  ", " "))
+    state.log(f"all {event.step or ''} steps are finished".replace("  ", " "), "debug")
     idle = [w.number for w in state.members.active() if w.number not in state.newest.members]
     others = [number for number in state.newest.members if number != event.worker]
     blocked = others if state.incident is not None or state.recovery.failure_report is not None else []
@@ -177,7 +177,7 @@ def advance_finish(state: JobState, now_s: float) -> None:
         if end.text and not end.exit_code:
             state.log(f"{end.text}; all steps are committed, so the job has not failed", "warning")
     if not failed:
-        end_or_check_again(state, 0, "all ranks have finished", now_s)
+        end_or_check_again(state, 0, FINISHED, now_s)
         return
     failures = "; ".join(end.text for end in failed)
     hint = FINISH_HINT if any(end.needs_finish_hint for end in failed) else ""

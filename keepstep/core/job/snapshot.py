@@ -70,6 +70,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "size_range": state.config.size_range(),
         "generation": newest.number if newest else None,
         "published": state.progress.published,
+        "final_step": state.finish.final_step,
         "ranks": ranks,
         "ranks_not_shown": len(rank_workers) - len(ranks),
         "ranks_playing": members.count_running(rank_workers),

@@ -34,7 +34,7 @@ from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
-from keepstep.core.state.lifecycle import FinishState, JobPhase, Lifecycle, PendingExit
+from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.mirrors import Mirrors
@@ -637,7 +637,8 @@ class JobState:
         if unsaved_steps:
             body["unsaved_steps"] = unsaved_steps
         self.persist("end", body | ({"signal": signal} if signal else {}))
-        self.log(reason, "info" if exit_code == 0 or signal == API_STOP else "error")
+        level = "info" if exit_code == 0 or signal == API_STOP else "error"
+        self.log(reason, "debug" if reason == FINISHED else level)  # the launcher's last line says so
         self.conclude(EndJob(exit_code=exit_code, reason=reason), unsaved_steps)
 
     def conclude(self, result: EndJob, unsaved_steps: int = 0) -> None:

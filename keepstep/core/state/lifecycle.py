@@ -13,6 +13,8 @@ from enum import Enum, auto
 
 from keepstep.core.actions import EndJob
 
+FINISHED = "all ranks have finished"  # the reason of an ordinary end
+
 
 class JobPhase(Enum):
     """The phase selects the rules that `keepstep.core.job.decisions` applies."""

@@ -41,7 +41,7 @@ FREQUENT_HEADS = (
     "from keepstep.ledger.signing import HeadRecorder; HeadRecorder.run.__defaults__ = (0.05,); "
     "from keepstep.__main__ import main; main()"
 )
-LOGGED_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")
+LOGGED_HEAD = re.compile(r"history checksum after [1-9]\d* events: ([0-9a-f]{64})")
 
 
 # ---- normal exit ----------------------------------------------------------------------------------
@@ -91,7 +91,9 @@ def test_finished_job_leaves_only_its_run_directory_with_a_signed_ledger(
         )
     assert kinds[-1] == "end"
     assert "finished after" in job.output and "Traceback" not in job.output
-    assert f"ledger head {newest.hash[:16]}" in job.output
+    own_lines = "\n".join(line for line in job.output.splitlines() if line.startswith("keepstep: "))
+    assert own_lines.count(" finished") == 1 and not re.search("census|generation|ledger head", own_lines)
+    assert f"history checksum {newest.hash[:16]}" in job.output
 
 
 @pytest.mark.parametrize("launch_as", ["module", "program"])

@@ -137,7 +137,7 @@ def test_spare_without_preload_waits_at_its_first_line(job: TorchrunJob, launch:
     shell = ("--no-python", "sh", "-uc", f': $RANK; {sys.executable} first.py "$@"', "sh")
     words = {"script": ("first.py",), "module": ("-m", "first"), "program": shell}[launch]
     launcher = job.start(*TWO_AND_A_SPARE, *words, "--steps", "100000", KEEPSTEP_PRELOAD="")
-    job.until(lambda: "generation 0" in job.output)
+    job.until(lambda: "all ranks start at" in job.output)
     job.until_spare("warm")
     job.until(lambda: status_of(RunDirectory(job.run_dir))["state"] == "running")
     assert not (job.folder / "rank-2").exists()

@@ -246,7 +246,7 @@ def test_signal_leaves_no_processes_or_temporary_files(
     try:
         output = b""
         deadline = time.monotonic() + 90
-        while b"generation 0" not in output:
+        while b"all ranks start at" not in output:
             assert time.monotonic() < deadline, output
             if select.select([proof.stderr], [], [], 1.0)[0]:
                 output += os.read(proof.stderr.fileno(), 4096)

@@ -158,7 +158,7 @@ def test_demos_in_the_same_second_get_separate_folders(tmp_path: Path) -> None:
 def test_slow_job_is_tolerated_but_stalled_job_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(demo.time, "monotonic", lambda: now_s)
-    words = ["keepstep: running: step 1, generation 0, 1 spare"]
+    words = ["keepstep: running: step 1, 1 spare"]
     job = SimpleNamespace(
         console_lines=lambda: [words.pop()] if words else [],
         reader=SimpleNamespace(poll=list),

@@ -76,7 +76,7 @@ def census_taken(state: JobState, event: CensusTaken) -> None:
         found.census_failed.pop(rank, None)
         if before != "passed" == found.census(size):
             _note(state, "census", "passed", step=event.step)
-            state.log(f"the census passed on every rank at step {event.step}")
+            state.log(f"a check at step {event.step} found no state that the snapshots miss")
     elif found.census_failed.get(rank) != detail:
         found.census_passed.discard(rank)
         known, found.census_failed[rank] = detail in found.census_failed.values(), detail

@@ -42,3 +42,8 @@ def test_protection_line_gives_reason_and_ranks(job_status: dict[str, Any], expe
 def test_ranks_of_a_script_without_init_are_not_reported_as_spares() -> None:
     job_status = {**status(on=False, reason="no init"), "generation": None, "workers": [{"rank": None}] * 2}
     assert progress_line(job_status) == "protection off: no init"
+
+
+def test_progress_line_leaves_the_end_to_the_last_line() -> None:
+    assert "generation" not in progress_line(status())
+    assert progress_line({**status(), "state": "finished"}) == ""
