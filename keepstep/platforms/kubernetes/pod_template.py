@@ -59,6 +59,16 @@ _PROBES = ("startupProbe", "livenessProbe", "readinessProbe")
 # Kubernetes adds these labels and annotations to the pods of a Job, so `kubectl get` prints them.
 _JOB_LABELS = ("controller-uid", "job-name")
 _JOB_PREFIX = "batch.kubernetes.io/"
+# Keepstep's pods have other values in these fields.
+_REPLACED_VALUES = (
+    ("restartPolicy", ("Always", "OnFailure")),
+    ("dnsPolicy", ("Default",)),
+)
+_ADVICE = {
+    "spec.schedulerName": "to choose the nodes' scheduler, set schedulerName in the pod's spec",
+    "spec.elasticPolicy.minReplicas": "for an elastic job, pass --nodes MIN:MAX",
+}
+MAX_NAMED_FIELDS = 30
 
 
 @dataclass(slots=True, kw_only=True)
@@ -112,6 +122,8 @@ def _templates_of(objects: list[FileObject]) -> PodTemplates:
             continue
         if component in result.by_component:
             raise ValueError(f"two templates are for the {component} pods: keep one")
+        if ignored := _ignored_fields(source, template, component):
+            result.warnings.append(_describe_ignored(source, ignored))
         _adapt(template, container, result.warnings.append)
         result.by_component[component] = template
         if component == NODE:
@@ -121,6 +133,31 @@ def _templates_of(objects: list[FileObject]) -> PodTemplates:
     if unused:
         result.warnings.append(f"not creating {', '.join(unused)}: use kubectl for those that the pods need")
     return result
+
+
+def _ignored_fields(source: FileObject, template: PodTemplate, component: str) -> list[str]:
+    """Return the object's fields that will have no effect, and that no other warning names."""
+    ignored = []
+    if component == NODE and source.metadata.get("namespace") and not _main_container(template).get("image"):
+        ignored.append("metadata.namespace")
+    if not source.is_pod:
+        for kind in ("labels", "annotations"):
+            used = (_JOB_PREFIX, KUEUE_PREFIX) if source.is_job and kind == "labels" else (_JOB_PREFIX,)
+            keys = (key for key in mapping_at(source.metadata, kind) if key not in _JOB_LABELS)
+            ignored += [f"metadata.{kind}.{key}" for key in keys if not key.startswith(used)]
+    spec = template["spec"]
+    replaced = [f"{name}: {spec[name]}" for name, values in _REPLACED_VALUES if spec.get(name) in values]
+    if component == NODE and spec.get("terminationGracePeriodSeconds") == 0:
+        replaced.append("terminationGracePeriodSeconds: 0")
+    return [*ignored, *source.unused_fields, *replaced]
+
+
+def _describe_ignored(source: FileObject, ignored: list[str]) -> str:
+    names = ", ".join(ignored[:MAX_NAMED_FIELDS])
+    if len(ignored) > MAX_NAMED_FIELDS:
+        names += f" and {len(ignored) - MAX_NAMED_FIELDS} more"
+    advice = [text for path, text in _ADVICE.items() if path in ignored]
+    return "; ".join([f"these fields of {str(source) or 'the pod'} are ignored: {names}", *advice])
 
 
 def _training_pod(source: FileObject, warn: Callable[[str], None]) -> tuple[PodTemplate, int]:
@@ -280,8 +317,7 @@ def _take_options(template: PodTemplate, source: FileObject, nodes: int) -> dict
         options["namespace"] = source.metadata.get("namespace")
     if source.is_job:
         options["nodes"] = nodes or None
-        if str(source.ranks_per_node).isdigit():
-            options["nproc_per_node"] = source.ranks_per_node
+        options["nproc_per_node"] = source.ranks_per_node
         labels = template["metadata"].setdefault("labels", {})
         of_job = mapping_at(source.metadata, "labels")
         labels.update({key: value for key, value in of_job.items() if key.startswith(KUEUE_PREFIX)})

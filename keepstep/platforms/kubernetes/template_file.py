@@ -17,6 +17,8 @@ MAX_VALUES = 100_000  # after expanding aliases
 EXPECTED = "expected a Pod, a PodTemplate, a Job, a PyTorchJob, or a pod's metadata and spec"
 _TAG = "tag:yaml.org,2002:"
 _REPLICA_FIELDS = {"PyTorchJob": "pytorchReplicaSpecs", "MPIJob": "mpiReplicaSpecs"}
+_POD_KINDS = ("", "Pod")
+_ENVELOPE = ("apiVersion", "kind", "metadata", "status")
 _INTEGER_FIELDS = ("mode", "defaultMode")
 
 
@@ -36,12 +38,21 @@ class FoundPod:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileObject:
-    """An object of the file. A bare template has no `kind`, and an object such as a Service has no `pods`."""
+    """An object of the file. A bare template has no `kind`, and an object such as a Service has no `pods`.
+
+    Attributes:
+        unused_fields: The paths of the fields around its pods that nothing has read, apart from its metadata.
+    """
 
     kind: str
     metadata: dict[str, Any]
     pods: list[FoundPod] = field(default_factory=list)
     ranks_per_node: Any = None
+    unused_fields: list[str] = field(default_factory=list)
+
+    @property
+    def is_pod(self) -> bool:
+        return self.kind in _POD_KINDS
 
     @property
     def is_job(self) -> bool:
@@ -121,43 +132,60 @@ def _objects(documents: list[Any]) -> Iterator[FileObject]:
         if kind.endswith("List"):
             yield from _objects(_list(document, "items"))
             continue
-        yield FileObject(
-            kind=kind,
-            metadata=mapping_at(document, "metadata"),
-            pods=[pod for pod in _pods(kind, document) if pod.template is not None],
-            ranks_per_node=_ranks_per_node(mapping_at(document, "spec")) if kind in _REPLICA_FIELDS else None,
-        )
+        metadata = mapping_at(document, "metadata")
+        pods = [pod for pod in _take_pods(kind, document) if pod.template is not None]
+        ranks = _take_ranks_per_node(mapping_at(document, "spec")) if kind in _REPLICA_FIELDS else None
+        rest = {key: value for key, value in document.items() if key not in _ENVELOPE}
+        unused = [] if kind in _POD_KINDS else list(dict.fromkeys(_field_paths(rest, "")))
+        yield FileObject(kind=kind, metadata=metadata, pods=pods, ranks_per_node=ranks, unused_fields=unused)
 
 
-def _pods(kind: str, document: dict[str, Any]) -> Iterator[FoundPod]:
-    if kind in ("", "Pod"):
+def _take_pods(kind: str, document: dict[str, Any]) -> Iterator[FoundPod]:
+    """Yield an object's pods. The fields that describe them are removed, so that only unused ones remain."""
+    if kind in _POD_KINDS:
         yield FoundPod(template=document)
     elif kind == "PodTemplate":
-        yield FoundPod(template=document.get("template"))
+        yield FoundPod(template=document.pop("template", None))
     elif kind == "CronJob":
-        yield from _pods("Job", mapping_at(document, "spec", "jobTemplate"))
+        yield from _take_pods("Job", mapping_at(document, "spec", "jobTemplate"))
     elif kind == "Job":
         spec = mapping_at(document, "spec")
-        yield FoundPod(template=spec.get("template"), replicas=spec.get("parallelism"))
+        yield FoundPod(template=spec.pop("template", None), replicas=spec.pop("parallelism", None))
         for task in _list(spec, "tasks"):  # Volcano's Job
-            yield _role(str(task.get("name")), task)
+            yield _take_role(str(task.pop("name", None)), task)
     elif kind in _REPLICA_FIELDS:
         roles = mapping_at(document, "spec", _REPLICA_FIELDS[kind])
-        yield from (_role(name, mapping_at(roles, name)) for name in roles if name != "Launcher")
+        yield from (_take_role(name, mapping_at(roles, name)) for name in roles if name != "Launcher")
     elif kind == "JobSet":
         for job in _list(mapping_at(document, "spec"), "replicatedJobs"):
             spec = mapping_at(job, "template", "spec")
-            replicas = replica_count(job.get("replicas")) * replica_count(spec.get("parallelism"))
-            yield FoundPod(template=spec.get("template"), role=str(job.get("name")), replicas=replicas)
+            replicas = replica_count(job.pop("replicas", None)) * replica_count(spec.pop("parallelism", None))
+            role = str(job.pop("name", None))
+            yield FoundPod(template=spec.pop("template", None), role=role, replicas=replicas)
 
 
-def _role(name: str, spec: dict[str, Any]) -> FoundPod:
-    return FoundPod(template=spec.get("template"), role=name, replicas=spec.get("replicas"))
+def _take_role(name: str, spec: dict[str, Any]) -> FoundPod:
+    return FoundPod(template=spec.pop("template", None), role=name, replicas=spec.pop("replicas", None))
 
 
-def _ranks_per_node(spec: dict[str, Any]) -> Any:
+def _take_ranks_per_node(spec: dict[str, Any]) -> Any:
     elastic = mapping_at(spec, "elasticPolicy")
-    return spec.get("nprocPerNode") or elastic.get("nProcPerNode") or spec.get("slotsPerWorker")
+    for fields, name in ((spec, "nprocPerNode"), (elastic, "nProcPerNode"), (spec, "slotsPerWorker")):
+        if fields.get(name):
+            return fields.pop(name) if str(fields[name]).isdigit() else None
+    return None
+
+
+def _field_paths(value: Any, path: str) -> Iterator[str]:
+    """Yield the dotted path of each value that is set. An MPIJob's launcher pod counts as one."""
+    if isinstance(value, dict) and not path.endswith(".Launcher.template"):
+        for name, item in value.items():
+            yield from _field_paths(item, f"{path}.{name}" if path else str(name))
+    elif isinstance(value, list) and value:
+        for item in value:
+            yield from _field_paths(item, path)
+    elif value is not None:
+        yield path
 
 
 def replica_count(value: Any) -> int:

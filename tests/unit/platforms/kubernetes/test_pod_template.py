@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -96,6 +97,51 @@ def test_manifest_gives_the_pod_and_the_world_size(submit: Submit, kind: str) ->
     assert found.node["securityContext"] == found.agent["securityContext"] == {}
     assert "ignored: command, readinessProbe" in found.console
     assert ("not creating Service, Pod" in found.console) == (kind == "documents")
+
+
+@pytest.mark.parametrize(
+    ("text", "ignored"),
+    [
+        (
+            "{kind: Job, spec: {schedulerName: volcano, tasks: [{name: a, policies: [{event: E}], template: POD}]}}",
+            "spec.schedulerName, spec.tasks.policies.event",
+        ),
+        (
+            "{kind: PyTorchJob, spec: {elasticPolicy: {minReplicas: 1, maxReplicas: 4, nProcPerNode: 2},"
+            " pytorchReplicaSpecs: {Worker: {replicas: 2, template: POD}}}}",
+            "spec.elasticPolicy.minReplicas, spec.elasticPolicy.maxReplicas",
+        ),
+        (
+            "{kind: MPIJob, spec: {runPolicy: {schedulingPolicy: {queue: q}},"
+            " mpiReplicaSpecs: {Launcher: {template: POD}, Worker: {template: POD}}}}",
+            "spec.runPolicy.schedulingPolicy.queue, spec.mpiReplicaSpecs.Launcher.template",
+        ),
+        (
+            "{kind: CronJob, spec: {schedule: '@daily', jobTemplate: {spec: {backoffLimit: 0, template: POD}}}}",
+            "spec.schedule, spec.jobTemplate.spec.backoffLimit",
+        ),
+        (
+            "{kind: JobSet, metadata: {name: a, uid: b, labels: {team: c, kueue.x-k8s.io/queue-name: d}},"
+            " spec: {replicatedJobs: [{name: a, replicas: 2, template: {spec: {template: POD}}}]}, status: {a: 1}}",
+            "metadata.labels.team",
+        ),
+        (
+            "{spec: {restartPolicy: Always, dnsPolicy: Default, terminationGracePeriodSeconds: 0}}",
+            "restartPolicy: Always, dnsPolicy: Default, terminationGracePeriodSeconds: 0",
+        ),
+        ("{kind: Pod, metadata: {namespace: a}}", "metadata.namespace"),
+        ("{apiVersion: batch/v1, kind: Job, metadata: {name: a}, spec: {parallelism: 2, template: POD}}", ""),
+    ],
+    ids=["Volcano", "PyTorchJob", "MPIJob", "CronJob", "JobSet", "pod", "namespace", "none"],
+)
+def test_every_dropped_field_is_named(submit: Submit, text: str, ignored: str) -> None:
+    console = submit(text.replace("POD", "{spec: {restartPolicy: Never, containers: [{image: i}]}}")).console
+    assert re.findall("are ignored: ([^;\n]*)", console) == ([ignored] if ignored else [])
+    assert ("--nodes MIN:MAX" in console) == ("minReplicas" in text)
+
+
+def test_scheduler_of_the_pod_is_kept(submit: Submit) -> None:
+    assert submit("spec: {schedulerName: volcano}").node["schedulerName"] == "volcano"
 
 
 def test_options_override_the_manifest(submit: Submit) -> None:
