@@ -3,6 +3,8 @@
 Step time is of no use, because all ranks wait for the slowest, so waits are excluded. A rank is slow if it
 exceeds both the spread across ranks and its own noise in two disjoint windows. Whether the cause is its
 machine, its data or its pipeline stage is unknown here; the policy finds out by migrating it once.
+
+Rank 0 often has more work, such as logging. So its signal also says if it is no slower than in its first steps.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ STALE_S = 180.0  # older reports are discarded
 CACHE_S, CACHE_S_PER_RANK = 1.0, 0.0005
 FEW_RANKS = 32  # with this few ranks, exclude a rank's own time from its baseline
 MAX_RANKS_PER_NODE = 1024
+MIN_SLOWDOWN = 1.10  # of rank 0, relative to what its first windows predict
+USUAL_FOR_RANK_0 = "much as in rank 0's first steps"  # a built-in rule matches this text
 
 
 @dataclass(slots=True)
@@ -36,6 +40,27 @@ class _Slot:
     slow: int = 0  # consecutive slow windows
 
 
+@dataclass(slots=True)
+class _ExtraWork:
+    """Rank 0's largest lag behind the others in its first windows. It outlasts a change of worker."""
+
+    windows: int = 0
+    excess_s: float = 0.0
+    ratio: float = 1.0
+    exceeded: int = 0  # consecutive windows with a clearly larger lag
+
+    def note_window(self, timed: ComputeTimed, median_s: float, scatter_s: float) -> None:
+        if self.windows < WINDOWS:
+            self.windows += 1
+            self.excess_s = max(self.excess_s, timed.compute_s - median_s)
+            self.ratio = max(self.ratio, timed.compute_s / median_s)
+            return
+        # The extra work may take a fixed time, or grow with the step.
+        usual_s = max(median_s + self.excess_s, median_s * self.ratio)
+        is_slower = timed.compute_s > MIN_SLOWDOWN * usual_s and _is_slow(timed, usual_s, scatter_s)
+        self.exceeded = self.exceeded + 1 if is_slower else 0
+
+
 class Stragglers:
     """Tracks the recent compute time of every rank and turns each node's report into health signals."""
 
@@ -44,6 +69,7 @@ class Stragglers:
         self._refreshed_s = -math.inf
         self._times: list[float] = []  # of all ranks at `_refreshed_s`
         self._all = (0.0, 0.0)  # their median and spread
+        self._extra_work = _ExtraWork()
 
     def compare(self, node: str, timed: Iterable[ComputeTimed], now_s: float) -> list[SignalSeen]:
         """Return one signal per rank, with severity "warn" if it is slow. Return none without ranks to
@@ -82,6 +108,11 @@ class Stragglers:
         if timed.steps >= slot.judged + timed.window:
             slot.judged = timed.steps
             slot.slow = slot.slow + 1 if _is_slow(timed, *others) else 0
+            if timed.rank == 0:
+                self._extra_work.note_window(timed, *others)
+        detail = f"compute time {timed.compute_s:.3g} s per step, other ranks {others[0]:.3g} s"
+        if timed.rank == 0 and slot.slow >= WINDOWS > self._extra_work.exceeded:
+            detail += f", {USUAL_FOR_RANK_0}"
         return SignalSeen(
             node=node,
             source=SOURCE,
@@ -90,7 +121,7 @@ class Stragglers:
             slot=timed.slot,
             device=f"rank{timed.rank}",
             value=round(timed.compute_s / others[0], 3),
-            detail=f"compute time {timed.compute_s:.3g} s per step, other ranks {others[0]:.3g} s",
+            detail=detail,
         )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.core.detection.stragglers import USUAL_FOR_RANK_0
 from keepstep.core.events import SEVERITIES, SignalSeen
 from keepstep.core.network import signals as network
 from keepstep.core.policy import xids
@@ -299,6 +300,17 @@ DEFAULT_RULES: tuple[Rule, ...] = (
             why="the cause can be anywhere on the path, so no node is drained",
         )
         for kind in ("port_retransmits", "port_congestion", "port_xmit_wait")
+    ),
+    Rule(
+        name="busy-rank-0",
+        source="straggler",
+        kind="slow_rank",
+        severity="warn",
+        detail=USUAL_FOR_RANK_0,
+        windows=2,
+        action=PolicyAction.ALERT,
+        cooldown_s=86400.0,
+        why="rank 0 often has more work, which would move with it; if it has not, use keepstep migrate",
     ),
     _sustained(
         "slow-rank",

@@ -9,6 +9,8 @@ import pytest
 
 from keepstep.core.detection.stragglers import STALE_S, Stragglers, summarize_window
 from keepstep.core.events import ComputeTimed, SignalSeen
+from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy
 
 WINDOW, STEP_S = 100, 0.1
 
@@ -148,3 +150,42 @@ def test_tiny_absolute_difference_is_ignored() -> None:
 
 def one(rank: int, compute_s: float, steps: int = 100) -> ComputeTimed:
     return ComputeTimed(rank=rank, slot=rank, steps=steps, window=100, compute_s=compute_s, scatter_s=0.0)
+
+
+@pytest.mark.parametrize(
+    ("rank", "first_s", "later_s", "actions"),
+    [
+        (0, (0.086, 0.054), (0.086, 0.054), ["alert"]),
+        (0, (0.132, 0.100), (0.062, 0.030), ["alert"]),
+        (0, (0.086, 0.054), (0.172, 0.108), ["alert"]),
+        (0, (0.086, 0.054), (0.110, 0.054), ["alert", "migrate"]),
+        (0, (0.054, 0.054), (0.062, 0.054), ["migrate"]),
+        (1, (0.086, 0.054), (0.086, 0.054), ["migrate"]),
+    ],
+    ids=["extra work", "load falls", "load rises", "slows further", "slows later", "another rank"],
+)
+def test_rank_0_migrates_only_if_it_has_become_slower(
+    rank: int, first_s: tuple[float, float], later_s: tuple[float, float], actions: list[str]
+) -> None:
+    detector = Stragglers()
+    engine = PolicyEngine(Policy(rules=DEFAULT_RULES))
+    done = []
+    for window in range(1, 12):
+        own_s, others_s = first_s if window < 6 else later_s
+        now_s = 10.0 * window
+        timed = [
+            ComputeTimed(
+                rank=slot,
+                slot=slot,
+                steps=window * WINDOW,
+                window=WINDOW,
+                compute_s=own_s if slot == rank else others_s,
+                scatter_s=0.002,
+            )
+            for slot in range(2)
+        ]
+        signal = detector.compare("a", timed, now_s)[rank]
+        if decision := engine.judge(signal, AffectedRanks(ranks=(rank,), node_ranks=(0, 1)), now_s):
+            engine.settle(decision, now_s)
+            done.append(decision.did.value)
+    assert done == actions
