@@ -31,12 +31,16 @@ class StallHistory:
 
     Attributes:
         watched_s: By worker, the length of a stall that would lead to a recovery if it went on.
-        longest_harmless_s: The longest such stall that has ended by itself.
+        watched_step: The committed steps at the last sample.
+        outdated_s: The stalls that the first sample at that step has continued from an earlier step.
+        longest_harmless_s: The longest watched stall that has ended by itself.
         recovered_step: The step at which a stall has last led to a recovery.
         awaited: The blocked workers with a shard's last copy, once that has been logged.
     """
 
     watched_s: dict[int, float] = field(default_factory=dict)
+    watched_step: int = 0
+    outdated_s: dict[int, float] = field(default_factory=dict)
     longest_harmless_s: float = 0.0
     recovered_step: int | None = None
     awaited: set[int] = field(default_factory=set)

@@ -39,7 +39,11 @@ def ranks_stalled(state: JobState, event: RanksStalled, now_s: float) -> None:
         _end_blocked_survivors(state, event, now_s)
     if state.gone() or state.recovery.failure_report is not None or state.config.hang_timeout_s == 0:
         return
-    _learn_harmless_stalls(state, event)
+    watched_s = event.all_waits_s() if event.stuck_collective else dict(event.in_kernel_s)
+    is_outdated = _may_predate_last_step(state, watched_s)
+    _learn_harmless_stalls(state, watched_s)
+    if is_outdated:
+        return
     may_recover = state.progress.setup_over and state.stalls.recovered_step != state.committed_steps()
     if may_recover and (_replace_stalled_gpus(state, event, now_s) or _reconnect(state, event, now_s)):
         assert state.incident is not None
@@ -71,9 +75,25 @@ def _gpu_limit_s(state: JobState, event: RanksStalled) -> float:
     return min(limit_s, _hang_limit_s(state), (event.overdue_s or math.inf) / 2)
 
 
-def _learn_harmless_stalls(state: JobState, event: RanksStalled) -> None:
+def _may_predate_last_step(state: JobState, watched_s: Mapping[int, float]) -> bool:
+    """Return whether a sample continues a stall during which a step was committed.
+
+    Samples and reports of progress take different ways, so either may be late. The stall has usually ended. If it
+    has not, the next sample shows a longer wait.
+    """
     history = state.stalls
-    watched_s = event.all_waits_s() if event.stuck_collective else dict(event.in_kernel_s)
+    if (step := state.committed_steps()) != history.watched_step:
+        history.watched_step = step
+        history.outdated_s = {
+            number: waited_s
+            for number, waited_s in watched_s.items()
+            if waited_s >= history.watched_s.get(number, math.inf)
+        }
+    return any(watched_s.get(number) == waited_s for number, waited_s in history.outdated_s.items())
+
+
+def _learn_harmless_stalls(state: JobState, watched_s: dict[int, float]) -> None:
+    history = state.stalls
     for number, before_s in history.watched_s.items():
         if watched_s.get(number, 0.0) < before_s and state.is_member(number):
             history.longest_harmless_s = max(history.longest_harmless_s, before_s)

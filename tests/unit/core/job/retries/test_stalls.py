@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from keepstep.core.actions import EndJob
-from keepstep.core.events import RanksStalled
+from keepstep.core.events import Progressed, RanksStalled
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from tests.unit.core.harness import of, report_failure, report_plan, training
 from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, wait_for_ranks, with_shards
@@ -26,6 +26,28 @@ def test_stalled_gpu_is_replaced_once_per_step():
     replace_killed(job)
     stall(job, in_kernel_s={2: 300.0})
     assert killed(job) == [1] and job.generation.ranks == (0, 2)
+
+
+@pytest.mark.parametrize("last_s", [300.0, 301.0])
+def test_sample_from_before_a_committed_step_replaces_no_rank(last_s):
+    job = with_shards("aa")
+    stall(job, in_kernel_s={1: 30.0})
+    replace_killed(job)
+    stall(job, in_kernel_s={2: 300.0})
+    job.resume_all(6)
+    for _ in range(2):  # a group's timeout repeats the sample
+        stall(job, in_kernel_s={2: last_s})
+    assert killed(job) == [1]
+
+
+def test_stall_that_outlasts_a_late_report_of_progress_is_still_recovered():
+    job = with_shards("aa")
+    stall(job, in_kernel_s={1: 29.0})
+    job.send(Progressed(worker=0, generation=0, step=6, published=5))
+    stall(job, in_kernel_s={1: 31.0})
+    assert not killed(job)
+    stall(job, in_kernel_s={1: 33.0})
+    assert killed(job) == [1]
 
 
 @pytest.mark.parametrize(
