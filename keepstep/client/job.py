@@ -10,13 +10,15 @@ import json
 import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from keepstep.client.connect import connection_to, http_url
+from keepstep.client.queues import REQUEUED, queue_state, why_not_started
 from keepstep.config.addresses import parse_join
 from keepstep.core.job.protection.replica_rules import past_replicas
+from keepstep.core.origin import JobOrigin
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run
@@ -67,11 +69,13 @@ def find_run(argument: str | None, option: str | None, *, include_agent_only: bo
         return newest_run(include_agent_only=include_agent_only)
     run = RunDirectory(Path(named))
     if not run.path.is_dir():
-        raise UsageError(f"there is no run directory {named}")
+        raise UsageError(why_not_started(run) or f"there is no run directory {named}")
     if include_agent_only and run.is_agent_only:
         return run
     run = run.latest()
     if not run.ledger.is_file():
+        if (why := why_not_started(run)) is not None:
+            raise UsageError(why)
         from keepstep.agent.control.failover import read_controller_move
 
         moved = read_controller_move(run.path)
@@ -184,6 +188,10 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
         from keepstep.client.discovery import failover_status  # slow: loads much of the controller
 
         status |= failover_status(job, entries)
+    if status["exit_code"] != 0 and (queue := queue_state(JobOrigin.of(status), status["job"])) is not None:
+        status["queue"] = asdict(queue)
+        if queue.state == REQUEUED:
+            status["outcome"] = REQUEUED
     return status
 
 

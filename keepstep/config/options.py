@@ -34,6 +34,7 @@ from keepstep.config.settings import (
 from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.origin import SUBMIT_KUBERNETES, SUBMIT_SLURM, JobOrigin
 from keepstep.core.policy.rules import Policy
 from keepstep.core.text import counted
 from keepstep.core.worker.settings import WorkerSettings
@@ -128,6 +129,7 @@ class RunOptions(WorkerSettings):
     node: NodeOptions | None
     network: NetworkOptions | None = None  # None: the fleet monitor is off
     failover_state: FailoverState | None = None
+    origin: JobOrigin = field(default_factory=JobOrigin)
     transparent: bool
     require_protection: bool
     signals: tuple[signal.Signals, ...]
@@ -249,6 +251,7 @@ def resolve_run_options(
             controller_port=bind.port,
         ),
         checkpoints=checkpoints,
+        origin=_origin(command, given, scheduler),
         **{setting.worker_field: settings[setting.key] for setting in SETTINGS if setting.worker_field},
         rank_inferred=settings["node_rank"] is None,
         reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
@@ -263,6 +266,21 @@ def scheduler_variables(
         # It may run in another allocation than the ranks, so it knows only what `keepstep submit` tells it.
         return SchedulerVariables.decode(environ.get(SCHEDULER_VARIABLE))
     return of_launcher(environ, nnodes=settings["nnodes"].most, has_spares=settings["spares"] > 0)
+
+
+def _origin(command: str, given: Mapping[str, str | None], scheduler: SchedulerVariables) -> JobOrigin:
+    if "kubernetes_pods" in given:
+        return JobOrigin(command=SUBMIT_KUBERNETES)
+    job = scheduler.shared.get("SLURM_JOB_ID", "")
+    if not job.isdecimal():
+        return JobOrigin(command=command)
+    restarts = scheduler.shared.get("SLURM_RESTART_COUNT", "")
+    return JobOrigin(
+        # A controller gets Slurm's variables only from `keepstep submit slurm`.
+        command=SUBMIT_SLURM if command == "controller" else command,
+        slurm_job=job,
+        slurm_restarts=int(restarts) if restarts.isdecimal() else 0,
+    )
 
 
 def _checkpoints(

@@ -246,7 +246,9 @@ class Controller:
         """Return the slot on which a worker was started."""
         return self._places.get(worker, (None, None))[1]
 
-    def request_stop(self, signal_name: str = "", *, hard: bool = False, refusal: str = "") -> None:
+    def request_stop(
+        self, signal_name: str = "", *, hard: bool = False, refusal: str = "", reason: str = ""
+    ) -> None:
         """Stop the job gracefully, or immediately if `hard` is set or it is already stopping. See
         `StopRequested`.
         """
@@ -255,7 +257,7 @@ class Controller:
         if self._end is not None:
             return
         self.replicator.release()
-        self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal))
+        self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal, reason=reason))
 
     async def request(self, event: Request) -> str | None:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
-from keepstep.client.views.status import overhead_causes
+from keepstep.client.views.status import overhead_causes, shown_state
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.text import counted
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
@@ -35,7 +35,7 @@ def figures(stats: RunStats) -> dict[str, Any]:
 
 def state_of(stats: RunStats) -> str:
     """Describe the job's state, size, start time and duration."""
-    return ", ".join(filter(None, [stats.status.get("state"), _size_and_times(stats.status)]))
+    return ", ".join(filter(None, [shown_state(stats.status), _size_and_times(stats.status)]))
 
 
 def _size_and_times(status: Mapping[str, Any]) -> str:

@@ -44,7 +44,8 @@ class JobFollower:
             if status["exit_code"] is not None:  # it exited in order, and its ledger is not here
                 return replace(self._last_live, connection="ended")
             if status["started_s"] == snapshot.status["started_s"]:
-                return replace(snapshot, status={**status, "live": False, "state": snapshot.status["state"]})
+                news = {key: snapshot.status.get(key) for key in ("state", "outcome", "queue")}
+                return replace(snapshot, status={**status, **news, "live": False})
         return snapshot
 
     def _query(self) -> JobStatus:

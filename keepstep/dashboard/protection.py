@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.client.views.status import end_line, protection_line, risk_lines
+from keepstep.client.views.status import ending_lines, protection_line, risk_lines, shown_state
 from keepstep.core.replicas.summary import replica_line
 from keepstep.dashboard.follower import JobStatus
 
@@ -18,8 +18,8 @@ def protection_document(snapshot: JobStatus, replicas: Mapping[str, Any] | None)
 
 def _judge(snapshot: JobStatus, replicas: Mapping[str, Any] | None) -> tuple[str, str, list[str]]:
     status = snapshot.status
-    if status["exit_code"] is not None:
-        return "ended", "Finished" if status["exit_code"] == 0 else "Failed", [end_line(status)]
+    if status["exit_code"] is not None or status.get("outcome"):
+        return "ended", shown_state(status).capitalize(), ending_lines(status)
     if snapshot.connection == "down":
         return "unknown", "Controller not responding", ["no failure is recovered while it is down"]
     if off := protection_line(status):

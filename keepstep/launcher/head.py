@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import logging
 import os
+import shlex
 import signal
 import sys
 import time
@@ -37,6 +38,7 @@ from keepstep.controller.controller import Controller
 from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.job.machine import JobMachine
+from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
 from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
@@ -48,6 +50,7 @@ from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.archive import archive_previous_run
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.dashboard import OnDemandDashboard
+from keepstep.launcher.join_command import add_node_advice, agent_arguments, join_url
 from keepstep.launcher.node import agent_config
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
 from keepstep.launcher.restart_command import build_restart_command
@@ -189,8 +192,15 @@ class _Job:
         spec = _spec(options) if resumed is None else resumed.spec
         config = replace(_machine_config(options), job=spec.job, checkpoints=spec.checkpoints)
         config = replace(config, nodes_are_replaced=supervisor is not None)
-        self._mode = _expected_mode(config)
         self._entries = () if resumed is None else resumed.entries
+        # A controller that replaces another was not started as the job was.
+        first = next((entry.value() for entry in self._entries if entry.kind == "job"), {})
+        origin = JobOrigin.of(first) if "origin" in first else options.origin
+        self._join_url = join_url(options, bound)
+        self._is_submitted = origin.is_submitted
+        advice = add_node_advice(origin, options, self._join_url, os.environ)
+        config = replace(config, origin=origin, add_node_advice=advice)
+        self._mode = _expected_mode(config)
         self.controller = Controller(
             machine=JobMachine(config) if resumed is None else resumed.machine(config),
             spec=spec,
@@ -238,8 +248,10 @@ class _Job:
         if self._resumed is not None:
             count = len(self._resumed.entries)
             log_line(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
-        if options.node is None or options.endpoint is not None:
-            log_line(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
+        if options.workers_may_outlive and not self._is_submitted:
+            log_line(
+                f"nodes join with: {shlex.join(['keepstep', *agent_arguments(options, self._join_url)])}"
+            )
         dashboard = OnDemandDashboard(self._run_dir, log_line)
         with handling_signals({*STOP_SIGNALS, *self._options.signals}, self._on_stop_signal):
             server.start()
@@ -323,10 +335,6 @@ class _Job:
             return error
         return None
 
-    def _token_hint(self) -> str:
-        """Return the token file to show in the join command."""
-        return "FILE" if self._options.trust.token else str(self._run_dir.token_file)
-
     async def _agent(self, url: str, node: NodeOptions) -> None:
         """Run the embedded agent, and notify the controller when it exits for any reason."""
         reason = "the agent has ended"
@@ -409,17 +417,9 @@ def slurm_backend(options: RunOptions, run_dir: RunDirectory, url: str, job: str
     """Return the Slurm backend that preempts low-priority jobs and starts agents on their nodes."""
 
     def agent(node: str) -> list[str]:
-        tls = options.trust.tls
-        files = (
-            ()
-            if tls is None
-            else ("--tls-cert", str(tls.cert), "--tls-key", str(tls.key), "--tls-ca", str(tls.ca))
-        )
         return [
-            *(sys.executable, "-m", "keepstep", "agent", "--join", url),
-            *("--token-file", str(run_dir.token_file)),
-            *("--node", node, "--slots", str(options.ranks_per_node), "--spare-node"),
-            *("--log-dir", str(run_dir.path / node), *files),
+            *(sys.executable, "-m", "keepstep", *agent_arguments(options, url)),
+            *("--node", node, "--spare-node", "--log-dir", str(run_dir.path / node)),
         ]
 
     where = hashlib.sha256(str(run_dir.path.resolve()).encode()).hexdigest()[:8]  # job names are not unique

@@ -64,9 +64,20 @@ def live_status(
         "checkpoints": snapshot.get("checkpoints"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
+        "outcome": _outcome(snapshot["exit_code"], stopped=snapshot.get("stopped", False)),
+        "origin": snapshot.get("origin"),
+        "queue": None,
+        "add_node_advice": snapshot.get("add_node_advice"),
         "incident": index.newest(),
         "incidents": index.count(),
     }
+
+
+def _outcome(exit_code: int | None, *, stopped: bool) -> str | None:
+    """Return how the job has ended. Unlike `state`, this tells a requested stop from a failure."""
+    if exit_code is None:
+        return None
+    return "finished" if exit_code == 0 else "stopped" if stopped else "failed"
 
 
 def _activity(snapshot: Mapping[str, Any], worker: int) -> str:
@@ -212,6 +223,10 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         "overhead": end.get("overhead"),
         "exit_code": exit_code,
         "reason": end.get("reason"),
+        "outcome": _outcome(exit_code, stopped=end.get("by") == "stop"),
+        "origin": job.get("origin"),
+        "queue": None,
+        "add_node_advice": None,
         "incident": index.newest(),
         "incidents": index.count(),
     }

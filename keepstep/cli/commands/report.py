@@ -41,9 +41,12 @@ def report(
     found = find_run(run_dir, run)
     stats = collect_stats(found, reports or ())
     if html is None:
+        from keepstep.client.views.status import ending_lines
         from keepstep.dashboard.figures import headline, notes, state_of
 
         echo(f"{found}: {state_of(stats)}")
+        for line in ending_lines(stats.status):
+            echo(f"  {line}")
         for name, figure, meaning in headline(stats):
             echo(f"  {name:<13} {figure:>9}  {meaning}")
         for note in notes(stats):

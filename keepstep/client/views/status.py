@@ -8,7 +8,15 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from keepstep.client.queues import ENDED, REQUEUED
 from keepstep.client.views.incident import format_outcome, span
+from keepstep.core.origin import (
+    ADD_NODE_ADVICE,
+    SUBMIT_KUBERNETES,
+    SUBMIT_SLURM,
+    JobOrigin,
+    slurm_resume_advice,
+)
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import labeled_phases
 
@@ -90,6 +98,11 @@ def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
     return Group(*tables, *(Text(line) for line in lines if line))
 
 
+def shown_state(status: Mapping[str, Any]) -> str:
+    """Return the job's state in one word. A job that was stopped or requeued is not shown as failed."""
+    return str(status.get("outcome") or status.get("state") or "")
+
+
 def rank_table(status: Mapping[str, Any]) -> RenderableType:
     """Return a summary line and a table of the workers by rank, followed by the spares."""
     from rich.console import Group
@@ -97,7 +110,7 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
     from keepstep.client.views.console import Table, Text
 
     fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
-    words = [status["job"], status["state"], *(f"{name} {value}" for name, value in fields.items())]
+    words = [status["job"], shown_state(status), *(f"{name} {value}" for name, value in fields.items())]
     if sizes := status.get("size_range"):
         words.append(f"world size {status['world_size']} (range {sizes[0]} to {sizes[1]})")
     title = Text("  ".join(words), style="bold")
@@ -226,8 +239,8 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     lines += checkpoint_lines(status)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
-        lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))
-    lines += _unreachable_agent_lines(status.get("nodes") or ())
+        lines.append(_spares_line(status))
+    lines += _unreachable_agent_lines(status)
     lines += _backup_lines(status)
     if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
         lines.append(_mirrors_line(mirrors))
@@ -245,10 +258,9 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     """Return what would make a recovery slow, inexact or impossible although protection is on."""
     lines = [waiting_line(status)] if status["waiting_for"] else []
     if (spares := status["spares"]) is not None and not spares["hot"] + spares["warm"]:
-        wanted = status["spares_wanted"]
         without = "no spares: recovery would have to wait for a new worker to start"
-        lines.append(_spares_line(spares, wanted, status["slots_free"]) if wanted else without)
-    lines += _unreachable_agent_lines(status["nodes"]) + _backup_lines(status)
+        lines.append(_spares_line(status) if status["spares_wanted"] else without)
+    lines += _unreachable_agent_lines(status) + _backup_lines(status)
     if (mirrors := status.get("mirrors")) and mirrors["uncovered_ranks"]:
         lines.append(_mirrors_line(mirrors))
     if (verification := status.get("verification")) and not verification["verified"]:
@@ -271,21 +283,24 @@ def _mirrors_line(mirrors: Mapping[str, Any]) -> str:
     return f"{line}; no mirror covers {name_ranks(uncovered)} ({mirrors['reason'] or 'it is being built'})"
 
 
-def _spares_line(spares: Mapping[str, int], wanted: int, slots_free: int) -> str:
+def _spares_line(status: Mapping[str, Any]) -> str:
     """Count the spares by state, and explain the consequence if none is ready."""
+    spares = status["spares"]
+    wanted = status.get("spares_wanted") or 0
     line = "spares: " + (", ".join(f"{count} {state}" for state, count in spares.items() if count) or "none")
     ready = sum(spares.values()) - spares["starting"]
     if ready >= wanted:
         return line
     if ready:
         return f"{line} of {wanted}"
-    if spares["starting"] or slots_free:
+    if spares["starting"] or status.get("slots_free"):
         return f"{line} of {wanted}: recovery would have to wait for one to start"
-    return f"{line} of {wanted}, and no free slot: add a node (keepstep agent --join)"
+    return f"{line} of {wanted}, and no free slot: {status.get('add_node_advice') or ADD_NODE_ADVICE}"
 
 
-def _unreachable_agent_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+def _unreachable_agent_lines(status: Mapping[str, Any]) -> list[str]:
     """List the unreachable agents that have ranks, each with a suggested fix."""
+    nodes = status.get("nodes") or ()
     unreachable = [
         node for node in nodes if node["ranks"] and node.get("state") in ("silent", "disconnected")
     ]
@@ -293,6 +308,8 @@ def _unreachable_agent_lines(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
         "silent": "check its machine and network",
         "disconnected": "restart it with the same command, and it will adopt its workers",
     }
+    if JobOrigin.of(status).is_submitted:  # the job restarts its agents by itself
+        fixes["disconnected"] = fixes["silent"]
     lines = [
         f"the agent of {node['node']} is {node['state']} (ranks {_format_ranks(node['ranks'])}): {fixes[node['state']]}"
         for node in unreachable[:MAX_UNREACHABLE_LINES]
@@ -336,6 +353,8 @@ def waiting_line(status: Mapping[str, Any], now_s: float | None = None) -> str:
 
 def controller_down_lines(status: Mapping[str, Any]) -> list[str]:
     """Explain why an unfinished job's controller is not responding, the effect on training, and the fix."""
+    if status.get("goes_on_at") is None and (lines := _scheduled_down_lines(status)):
+        return lines
     if where := status.get("goes_on_at"):
         token = shlex.quote(f"{status['run_dir']}/token")
         return [
@@ -368,6 +387,25 @@ def controller_down_lines(status: Mapping[str, Any]) -> list[str]:
         *_failover_lines(status),
         "  restart it within that time; the nodes will reconnect, and failed ranks will be recovered:",
         f"  {status['again']}",
+    ]
+
+
+def _scheduled_down_lines(status: Mapping[str, Any]) -> list[str]:
+    """Explain the silence of a controller that the user must not restart, or return no lines."""
+    if status["state"] not in ("lost", "unreachable"):
+        return []
+    if (status.get("queue") or {}).get("state") in (REQUEUED, ENDED):
+        return ["this run was cut off before it could record an end", *next_run_lines(status)]
+    origin = JobOrigin.of(status)
+    if not origin.is_submitted:
+        return []
+    silence = status.get("silence") or "the controller died without recording an end"
+    if origin.command == SUBMIT_KUBERNETES:
+        return [silence, "  Kubernetes starts another controller pod, which resumes the job"]
+    check = f"squeue --job {origin.slurm_job}"
+    return [
+        silence,
+        f"  While it is in the queue ({check}), the job replaces its controller or requeues itself",
     ]
 
 
@@ -428,6 +466,36 @@ def end_line(status: Mapping[str, Any]) -> str:
     )
 
 
+def next_run_lines(status: Mapping[str, Any]) -> list[str]:
+    """Say whether the scheduler runs the job again, or how to resume it if its `reason` cannot."""
+    origin, queue = JobOrigin.of(status), status.get("queue") or {}
+    slurm_job = f"Slurm job {origin.slurm_job}"
+    if queue.get("state") == REQUEUED and origin.slurm_job is None:
+        return ["the Job of its nodes is suspended: the job continues by itself once that is admitted again"]
+    if queue.get("state") == REQUEUED:
+        return [
+            f"{slurm_job} was requeued ({queue['detail']}) and continues by itself: do not submit it again"
+        ]
+    has_ended = queue.get("state") == ENDED
+    if status["exit_code"] == 0 or (origin.command != SUBMIT_SLURM and status["exit_code"] is not None):
+        return []
+    if has_ended:
+        lines = [f"{slurm_job} has ended ({queue['detail']})"]
+    else:
+        lines = [f"{slurm_job} may be requeued: check that it has ended with squeue --job {origin.slurm_job}"]
+    checkpoints = status.get("checkpoints")
+    if origin.command == SUBMIT_SLURM and checkpoints and checkpoints["newest"]:
+        lines.append(slurm_resume_advice(checkpoints["directory"]))
+    return lines
+
+
+def ending_lines(status: Mapping[str, Any]) -> list[str]:
+    """Say why the job has ended or has no controller, and what follows. Empty for a running job."""
+    if status["exit_code"] is None:
+        return controller_down_lines(status)
+    return [end_line(status), *next_run_lines(status)]
+
+
 def status_group(status: dict[str, Any], flags: str = "") -> RenderableType:
     from rich.console import Group
 
@@ -442,12 +510,10 @@ def status_parts(status: dict[str, Any], flags: str) -> list[RenderableType]:
     from keepstep.client.views.console import Text
 
     lines = summary_lines(status) + incident_lines(status["incident"], flags=flags)
-    if status["exit_code"] is not None:
-        lines.append(end_line(status))
-    elif status["waiting_for"]:
+    if status["exit_code"] is None and status["waiting_for"]:
         lines.append(waiting_line(status))
-    elif status["state"] in ("lost", "unreachable"):
-        lines += controller_down_lines(status)
+    else:
+        lines += ending_lines(status)
     nodes = node_table(status)
     alerts = (protection_line(status), *controller_down_lines(status))
     texts = [Text(line, style="bold red" if line in alerts else "") for line in lines]

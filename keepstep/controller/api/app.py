@@ -18,6 +18,7 @@ from keepstep.controller.api import backfill, diagnostics, health, migration, ne
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.core.events.lifecycle import API_STOP
+from keepstep.escaping import has_controls
 from keepstep.wire.auth import read_token
 
 if TYPE_CHECKING:
@@ -68,8 +69,8 @@ def build_app(
         return Response(controller.metrics.text(), headers={"Content-Type": CONTENT_TYPE})
 
     async def stop(request: Request) -> Response:
-        hard = await _parse_hard_flag(request)
-        controller.request_stop(API_STOP, hard=hard)
+        hard, reason = await _parse_stop(request)
+        controller.request_stop(API_STOP, hard=hard, reason=reason)
         return JsonResponse({"stopping": True, "hard": hard}, status_code=202)
 
     app = Starlette(
@@ -96,15 +97,17 @@ def build_app(
     return app
 
 
-async def _parse_hard_flag(request: Request) -> bool:
-    """Parse an optional `{"hard": true}` body. Anything else is rejected with 400."""
+async def _parse_stop(request: Request) -> tuple[bool, str]:
+    """Return `hard` and `reason` of an optional body. Anything else is rejected with 400."""
     body = await read_body(request)
-    if not body:
-        return False
-    value = parse_json(body)
-    if not isinstance(value, dict) or set(value) - {"hard"} or not isinstance(value.get("hard", False), bool):
-        raise HTTPException(400, 'expected {"hard": true or false}')
-    return bool(value.get("hard", False))
+    value = parse_json(body) if body else {}
+    is_known = isinstance(value, dict) and set(value) <= {"hard", "reason"}
+    if not is_known or not isinstance(value.get("hard", False), bool):
+        raise HTTPException(400, 'expected {"hard": true or false}, and optionally a "reason"')
+    reason = value.get("reason", "")
+    if not isinstance(reason, str) or len(reason) > migration.MAX_TEXT or has_controls(reason):
+        raise HTTPException(400, f"reason must be a line of at most {migration.MAX_TEXT} characters")
+    return value.get("hard", False), reason
 
 
 async def error_response(request: Request, error: Exception) -> Response:

@@ -20,6 +20,7 @@ from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
+from keepstep.core.scheduling.requeue import PREEMPTED, TIME_LIMIT
 from keepstep.core.state.checkpoints import UNSAVED
 from keepstep.core.state.incident import (
     CHECKPOINT,
@@ -29,6 +30,7 @@ from keepstep.core.state.incident import (
     WARM_UP,
     loss_is_upper_bound,
 )
+from keepstep.core.state.lifecycle import STOPPED_BECAUSE
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -380,7 +382,10 @@ def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     reason, by = str(end.get("reason", "")), end.get("by")
     if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
         return Cause.SOFTWARE, HIGH, reason
-    return (Cause.OPERATOR, HIGH, reason) if by == "stop" else (Cause.UNKNOWN, LOW, reason)
+    if by != "stop":
+        return Cause.UNKNOWN, LOW, reason
+    by_scheduler = reason.removeprefix(STOPPED_BECAUSE).startswith((TIME_LIMIT, PREEMPTED))
+    return Cause.SCHEDULER if by_scheduler else Cause.OPERATOR, HIGH, reason
 
 
 def _repeated_failure(record: FailureRecord) -> Finding | None:

@@ -274,6 +274,7 @@ def _line(failure: CountedFailure) -> dict[str, Any]:
         "confidence": found.confidence,
         "because": found.because,
         "outcome": found.outcome.value,
+        "stopped": record.end.get("by") == "stop",
         "counted": found.counted,
         "exempt": found.exempt,
         "supported": found.supported,

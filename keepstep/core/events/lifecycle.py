@@ -108,12 +108,13 @@ class StopRequested(Event):
     """The user or a scheduler asked the job to stop.
 
     `signal` is the signal's name, and `hard` skips the grace period. `refusal` is a usage error, set when the
-    launcher stops a job whose options cannot work.
+    launcher stops a job whose options cannot work. `reason` is the one that a request to the API has given.
     """
 
     signal: str = ""
     hard: bool = False
     refusal: str = ""
+    reason: str = ""
 
 
 @message("Ticked")

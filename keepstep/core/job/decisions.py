@@ -458,7 +458,7 @@ def _acquire_workers(
     elif machine := request_machine(state, f"there is neither a spare nor a free slot for {ranks}", now_s):
         what = f"{machine}, for {ranks}"
     else:
-        what = f"a free slot for {ranks} (add a node with keepstep agent --join)"
+        what = f"a free slot for {ranks} ({state.config.add_node_advice})"
     wait_for(state, what, now_s, times_out=True)
 
 

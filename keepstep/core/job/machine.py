@@ -366,6 +366,7 @@ class JobMachine:
             state.lifecycle.begin()
             config = state.config
             body = {"job": config.job, "world_size": config.world_size, "spares": config.spares}
+            body["origin"] = config.origin.body()
             if config.checkpoints is not None:
                 body["checkpoint_dir"] = config.checkpoints.directory
             if config.min_nodes:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from keepstep.core.events import StopRequested
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.lifecycle import PendingExit
+from keepstep.core.state.lifecycle import STOPPED_BECAUSE, PendingExit
 from keepstep.exit_codes import EXIT_USAGE
 
 STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
@@ -25,7 +25,8 @@ def stop_workers(state: JobState, event: StopRequested, now_s: float, outcome: s
     elif event.refusal:
         stop = PendingExit(exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage")
     else:
-        code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
+        code = STOP_EXIT_CODES.get(event.signal, 143)
+        reason = f"{STOPPED_BECAUSE}{event.reason}" if event.reason else f"stopped by {event.signal}"
         reason += f"; {outcome}" if outcome else ""
         stop = PendingExit(exit_code=code, reason=reason, until_s=until_s, by="stop", signal=event.signal)
     state.lifecycle.begin_stopping(stop)

@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from keepstep.exit_codes import EXIT_TEMPFAIL
 
 MAX_REQUEUES_WITHOUT_PROGRESS = 2
+# Why the scheduler's side stops a healthy job. Ledgers store these texts, and the guarantee matches them.
+TIME_LIMIT = "the time limit is near"
+PREEMPTED = "the job is preempted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -100,6 +100,7 @@ class LastSave:
 
     Attributes:
         signal: The stop signal to forward afterwards; empty if the job is giving up.
+        stop_reason: As `StopRequested.reason`.
         by: As in `JobState.end`.
         resolution: That of the open incident, if the job ends afterwards.
         ending: The script's failure, whose handling continues afterwards.
@@ -112,6 +113,7 @@ class LastSave:
     exit_code: int
     reason: str
     signal: str = ""
+    stop_reason: str = ""
     until_s: float = math.inf
     by: str = ""
     resolution: str = "unresolved"

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
+from keepstep.core.origin import ADD_NODE_ADVICE, JobOrigin
 from keepstep.core.policy.rules import Policy
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 
@@ -56,6 +57,8 @@ class JobConfig:
         hang_timeout_s: As in `HangConfig`.
         can_preempt: Machines can be preempted from a scheduler.
         nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.
+        origin: How the job was started.
+        add_node_advice: How this job gets another node, as a clause for messages.
         redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
         policy: The health policy.
         checkpoints: None if the job saves no checkpoints.
@@ -110,6 +113,8 @@ class JobConfig:
     hang_timeout_s: float | None = None
     can_preempt: bool = False
     nodes_are_replaced: bool = False
+    origin: JobOrigin = field(default_factory=JobOrigin)
+    add_node_advice: str = ADD_NODE_ADVICE
     redundancy: str = WORKER_DEFAULTS.redundancy
     policy: Policy = field(default_factory=Policy)
     checkpoints: CheckpointSpec | None = None

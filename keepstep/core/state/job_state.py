@@ -29,7 +29,7 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory, StorageOutage
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
-from keepstep.core.state.checkpoints import CheckpointState
+from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
@@ -637,7 +637,9 @@ class JobState:
         if unsaved_steps:
             body["unsaved_steps"] = unsaved_steps
         self.persist("end", body | ({"signal": signal} if signal else {}))
-        level = "info" if exit_code == 0 or signal == API_STOP else "error"
+        level = "warning" if by == "stop" and UNSAVED not in reason else "error"
+        if exit_code == 0 or signal == API_STOP:
+            level = "info"
         self.log(reason, "debug" if reason == FINISHED else level)  # the launcher's last line says so
         self.conclude(EndJob(exit_code=exit_code, reason=reason), unsaved_steps)
 

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from keepstep.core.actions import EndJob
 
 FINISHED = "all ranks have finished"  # the reason of an ordinary end
+STOPPED_BECAUSE = "stopped because "  # precedes the reason that a request has given; the guarantee reads it
 
 
 class JobPhase(Enum):

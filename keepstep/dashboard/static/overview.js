@@ -5,8 +5,9 @@ import { badge, counted, number, outdated, tiles } from "./format.js";
 
 const STATE_TONES = {
   running: "good", finished: "good", setup: "busy", migrating: "busy", recovering: "warn", waiting: "warn",
-  failed: "bad", lost: "bad", unreachable: "bad",
+  stopped: "", requeued: "busy", failed: "bad", lost: "bad", unreachable: "bad",
 };
+const OUTCOMES = { stopped: ["", "■"], requeued: ["", "…"] };
 const PROTECTION = { on: ["good", "✓"], degraded: ["warn", "!"], off: ["bad", "✕"], unknown: ["", "?"] };
 const CONNECTIONS = {
   live: ["good", "Live"], ended: ["", "Ended"], down: ["bad", "Controller down"], offline: ["bad", "Reconnecting"],
@@ -15,10 +16,11 @@ const CONNECTIONS = {
 /** `connection` is the server's "live", "ended" or "down", or "offline" if the server itself does not answer. */
 export function header(status, figures, connection) {
   const [tone, text] = CONNECTIONS[connection];
+  const state = status.outcome ?? status.state;
   return [
     h("img", { src: "static/icon.svg", alt: "Keepstep", width: 36, height: 36 }),
     h("div", null,
-      h("h1", null, status.job || "Keepstep", " ", badge(connection === "offline" ? "" : STATE_TONES[status.state], status.state)),
+      h("h1", null, status.job || "Keepstep", " ", badge(connection === "offline" ? "" : STATE_TONES[state], state)),
       h("p.faint", null, figures?.size ?? "Loading")),
     h("span.link", { class: tone }, text),
   ];
@@ -31,12 +33,12 @@ export function connectionBanner(state, connection, error) {
       state && `The page shows the job as of ${new Date(state.now_s * 1000).toLocaleTimeString()}.`,
     ]);
   }
-  return connection === "down" && banner("bad", "!", "The controller does not answer, reconnecting", state.notices);
+  return connection === "down" && !state.status.outcome && banner("bad", "!", "The controller does not answer, reconnecting", state.notices);
 }
 
 export function protectionBanner({ protection, status, notices }, connection) {
   if (connection === "offline") return banner("", "?", "Protection unknown", []);
-  const ended = status.exit_code === 0 ? ["good", "✓"] : ["bad", "✕"];
+  const ended = status.exit_code === 0 ? ["good", "✓"] : OUTCOMES[status.outcome] ?? ["bad", "✕"];
   const [tone, symbol] = PROTECTION[protection.level] ?? ended;
   const lines = new Set([...protection.reasons, ...(connection === "down" ? [] : notices)]);
   const open = connection === "live" && status.incident?.state === "open" && status.incident;

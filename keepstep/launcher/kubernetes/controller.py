@@ -23,7 +23,8 @@ from keepstep.exit_codes import EXIT_FAILED, EXIT_JOB_FAILED, EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.head import STATUS_SLEEP_FACTOR, launch
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import LedgerReader
+from keepstep.ledger.status import past_status
+from keepstep.ledger.store import LedgerReader, StoredEntries
 from keepstep.platforms.kubernetes import node_pods
 from keepstep.platforms.kubernetes.api import ApiError, JobsApi
 from keepstep.platforms.kubernetes.manifests import SETUP, nodes_job
@@ -74,6 +75,9 @@ def run_controller_pod(
         warn(str(error))
         end = {"exit_code": EXIT_JOB_FAILED}
     succeeded = end["exit_code"] == 0
+    if not succeeded and _has_checkpoint(run_dir):
+        deletion = "" if supervisor.deleted else f"run {api.kubectl()} delete job {name}, and "
+        warn(f"to resume, {deletion}submit the job again with the same --checkpoint-dir")
     if not supervisor.deleted:
         _end_node_pods(api, name, succeeded, warn)
     return 0 if succeeded else EXIT_JOB_FAILED
@@ -108,6 +112,13 @@ def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:
     with LedgerReader(run_dir.ledger) as ledger:
         end = ledger.first("end")
     return None if end is None else end.value()
+
+
+def _has_checkpoint(run_dir: RunDirectory) -> bool:
+    if not run_dir.ledger.exists():
+        return False
+    checkpoints = past_status(StoredEntries(run_dir.ledger))["checkpoints"]
+    return checkpoints is not None and checkpoints["newest"] is not None
 
 
 def _was_preempted(end: Mapping[str, Any], options: RunOptions) -> bool:

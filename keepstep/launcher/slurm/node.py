@@ -49,6 +49,7 @@ class _Task:
         node, own_job = os.environ["SLURMD_NODENAME"], os.environ["SLURM_JOB_ID"]
         self._index = attempt.nodes.index(node) if own_job == attempt.job else None
         self._name = agent_name(node, own_job if self._index is None else "")
+        self._lost_host_reason = f"the batch host {attempt.batch_host} is lost"
 
     def run(self) -> int:
         attempt, index = self._attempt, self._index
@@ -135,13 +136,15 @@ class _Task:
         """Have the controller that replaces the batch host's save a checkpoint and stop the job."""
         until_s, accepted = time.monotonic() + self._attempt.failover_s, False
         while agent.exit_code is None and not self._signals.terminated and time.monotonic() < until_s:
-            if not accepted and (accepted := request_stop(self._attempt)):
+            if not accepted and (accepted := request_stop(self._attempt, self._lost_host_reason)):
                 until_s = time.monotonic() + self._attempt.save_s
             time.sleep(POLL_S if accepted else 1.0)
 
     def _requeue(self) -> None:
-        reason = f"the batch host {self._attempt.batch_host} is lost"
-        if not requeue(self._attempt, reason, self._log_line) and not self._signals.terminated:
+        if (
+            not requeue(self._attempt, self._lost_host_reason, self._log_line)
+            and not self._signals.terminated
+        ):
             try:
                 jobs.cancel(self._attempt.job)  # it would hold its nodes until the time limit
             except SchedulerError as error:

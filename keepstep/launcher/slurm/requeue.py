@@ -21,13 +21,13 @@ RETRY_S = 5.0
 LogLine = Callable[[str, str], None]
 
 
-def request_stop(attempt: SlurmAttempt) -> bool:
+def request_stop(attempt: SlurmAttempt, reason: str) -> bool:
     """Ask the controller to save and stop, and return whether it agreed.
 
     Unlike a second signal, a second request does not skip the save.
     """
     try:
-        request(attempt.run.latest(), "/api/stop", {})
+        request(attempt.run.latest(), "/api/stop", {"reason": reason})
     except (KeepstepError, OSError):
         return False
     return True

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import shlex
 import signal
 import subprocess
 import time
@@ -17,11 +16,13 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.job import get_json
+from keepstep.client.queues import REQUEUED, slurm_queue
 from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
 from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.config.settings import resolve
 from keepstep.core.job.scheduling.migration import LEAVING_REASON
-from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
+from keepstep.core.origin import slurm_resume_advice
+from keepstep.core.scheduling.requeue import PREEMPTED, TIME_LIMIT, JobEnd, reason_to_requeue
 from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL, EXIT_USAGE
@@ -225,7 +226,9 @@ class _Supervisor:
                     if self._should_stop(status, srun):
                         if not stopping:
                             self._replacements.cancel(only_waiting=True)
-                        stopping = request_stop(attempt) or stopping
+                        stopping = (
+                            request_stop(attempt, self._stopped_for or "Slurm ends the job") or stopping
+                        )
                     elif self._options.mode == "run" and status["exit_code"] is None:
                         self._replacements.update(status)
             time.sleep(STATUS_INTERVAL_S if replaced else POLL_S)
@@ -243,7 +246,7 @@ class _Supervisor:
         # Replacement nodes are other jobs, so their ranks do not hear of a preemption.
         leaving = {name for name, reason in status["draining"].items() if reason.startswith(LEAVING_REASON)}
         if leaving - self._leaving and self._is_preempted():
-            self._stopped_for = "the job is preempted"
+            self._stopped_for = PREEMPTED
             return True
         self._leaving = leaving
         if srun.poll() is not None and all(
@@ -259,7 +262,7 @@ class _Supervisor:
         # A job that cannot save uses its remaining time, in which it may still finish.
         if signal.SIGUSR1 in self._signals.received and (saves := status["checkpoints"]):
             if not saves["obstacle"]:
-                self._stopped_for = "the time limit is near"
+                self._stopped_for = TIME_LIMIT
                 self._log_line(f"{self._stopped_for}: stopping the job", "warning")
             return not saves["obstacle"]
         return False
@@ -269,15 +272,18 @@ class _Supervisor:
         if not code:
             return 0
         if not self._requeue(end) and checkpoint_to_resume(self._attempt):
-            directory = shlex.quote(self._attempt.checkpoint_dir)
-            self._log_line(f"to resume in a new Slurm job, pass --checkpoint-dir {directory}", "info")
+            self._log_line(slurm_resume_advice(self._attempt.checkpoint_dir), "info")
         return EXIT_USAGE if self._rejected else code
 
     def _requeue(self, end: JobEnd | None) -> bool:
+        """Return whether the job goes back into the queue, and put it there if Slurm does not."""
         if self._signals.terminated:
-            return False
+            queue = slurm_queue(self._attempt.job, self._attempt.restarts)
+            if is_requeued := queue is not None and queue.state == REQUEUED:
+                self._log_line(f"Slurm has requeued job {self._attempt.job}, which resumes by itself", "info")
+            return is_requeued
         if self._is_preempted():
-            return requeue(self._attempt, "the job is preempted", self._log_line, counted=False)
+            return requeue(self._attempt, PREEMPTED, self._log_line, counted=False)
         reason = None if self._rejected else reason_to_requeue(end, self._stopped_for)
         return reason is not None and requeue(self._attempt, reason, self._log_line)
 

@@ -35,6 +35,13 @@ class JobsApi:
         """Change these fields of a Job, if it exists."""
         self._request(name, {"spec": spec})
 
+    def kubectl(self) -> str:
+        """Return how a user calls kubectl for these Jobs."""
+        try:
+            return f"kubectl --namespace {(self._account / 'namespace').read_text().strip()}"
+        except OSError:
+            return "kubectl"
+
     def _request(self, name: str, patch: Any = None) -> dict[str, Any] | None:
         if not self._host:
             raise ApiError("KUBERNETES_SERVICE_HOST is not set")

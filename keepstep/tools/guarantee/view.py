@@ -317,7 +317,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
         f"{one['ledger'] + 1}, {'the end' if one['number'] is None else one['number']}",
         one["reason"],
         f"{one['cause']} ({one['confidence']} confidence){because}",
-        one["outcome"],
+        "stopped" if one["stopped"] and not one["counted"] else one["outcome"],
         counts,
         cost,
         "; ".join(evidence),

@@ -12,6 +12,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+from keepstep.client.views.status import ending_lines
 from keepstep.dashboard.charts import HEIGHT, WIDTH, as_spreads, charts, downsample
 from keepstep.dashboard.figures import headline, incident_card, notes, seconds, state_of, time_shares
 from keepstep.dashboard.stats import RunStats, Stall
@@ -41,6 +42,7 @@ def page(stats: RunStats) -> str:
         title=stats.status.get("job") or Path(str(stats.status.get("run_dir", "run"))).name,
         style=(files("keepstep.dashboard") / "static" / "base.css").read_text(encoding="utf-8"),
         state=state_of(stats),
+        ending=ending_lines(stats.status),
         headline=headline(stats),
         parts=time_shares(stats),
         charts=charts(stats),

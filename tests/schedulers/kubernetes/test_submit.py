@@ -12,10 +12,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from keepstep.platforms.kubernetes.manifests import RUN_DIRECTORY
 from tests.integration.nodes import permit
 from tests.schedulers.kubernetes.api import Object, path_of
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
 from tests.schedulers.kubernetes.training import Training
+from tests.support.advice import SCRIPT
 from tests.support.doctor_archive import archived_files
 
 pytestmark = [pytest.mark.root, pytest.mark.integration, pytest.mark.timeout(900)]
@@ -238,11 +240,34 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(
     if cause == "queue":
         cluster.wait_for(lambda: "is admitted" in output(cluster, "controller"), "the next controller")
         assert not cluster.get("jobs", "train")["status"].get("failed")
+        [waiting] = Training(cluster).pods("controller")
+        shown = cluster.execute(waiting, "keepstep", "status", "--run", RUN_DIRECTORY)
+        assert shown.startswith("train  requeued") and "same command" not in shown, shown
         suspend_nodes(cluster, False)
     permit(cluster.shared, steps)
     assert result(cluster, "train") == "Complete", cluster.describe()
     assert len(pods(cluster, "controller")) == 2
     assert re.search(r"all ranks start at step [1-9]", output(cluster, "controller")), cluster.describe()
+
+
+def test_stopped_job_resumes_as_its_log_advises(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    add_claim(cluster, "saves")
+    words = ("--volume", "saves:/saves", "--checkpoint-dir", "/saves/train", script(cluster, SCRIPT))
+    assert submit(cluster, *words).returncode == 0
+    training = Training(cluster)
+    training.wait_for(lambda status: status["published"], "training")
+    training.post("/api/stop")
+    assert result(cluster, "train") == "Failed"
+    log = output(cluster, "controller")
+    advice = re.search(r"to resume, run (.+), and submit the job again with the same --checkpoint-dir", log)
+    saved = re.search(r"step (\d+) is saved\n", log)
+    assert advice and saved and "agent --join" not in log, log
+    assert cluster.run(*advice[1].split()).returncode == 0
+    cluster.wait_for(lambda: not objects(cluster), "the job's removal")
+    assert submit(cluster, *words).returncode == 0
+    status = training.wait_for(lambda status: status["checkpoints"]["resumed"], "the resume")
+    assert status["checkpoints"]["resumed"]["step"] == int(saved[1])
 
 
 def test_unreachable_cluster_is_one_error(cluster: Cluster) -> None:

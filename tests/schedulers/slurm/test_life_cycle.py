@@ -74,6 +74,9 @@ def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
     job.wait_for_save()
     job.wait_for_requeue(2)
     assert job.field("BatchHost") != host
+    [console] = job.run.path.glob("previous-2/controller-*/console.txt")
+    assert f"stopped because the batch host {host} is lost" in console.read_text()
+    assert "same command" not in console.read_text()
     job.train(5)
     resumed = job.status()["checkpoints"]
     assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)

@@ -30,6 +30,7 @@ MACHINE_SPECIFIC = {
 }
 MACHINE_SPECIFIC |= {"checkpoints", "min_nodes"}  # excluded by observe mode, and tested separately
 MACHINE_SPECIFIC |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
+MACHINE_SPECIFIC |= {"origin"}  # restored from the ledger
 
 
 def options_of(folder: Path) -> RunOptions:

@@ -20,6 +20,7 @@ from tests.unit.client.test_step_reports import step, write
 from tests.unit.tools.test_incident_trace import killed
 
 STATUS = {"state": "finished", "job": "j", "world_size": 2, "started_s": 90.0, "ended_s": 150.0, "step": 20}
+STATUS |= {"exit_code": 0}
 
 
 def incident(number: int, first_s: float, closed_s: float, **more: Any) -> dict[str, Any]:

@@ -46,7 +46,8 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
         signal = event.signal or "SIGTERM"
         earlier_save = checkpoints.last
         growth_save = state.resize.take_save()
-        last = LastSave(exit_code=0, reason=f"stopping on {signal}", signal=signal)
+        reason = f"stopping because {event.reason}" if event.reason else f"stopping on {signal}"
+        last = LastSave(exit_code=0, reason=reason, signal=signal, stop_reason=event.reason)
         _begin(state, last, now_s)
         # A save after which the job might have restarted becomes the last one.
         if earlier_save is not None:
@@ -142,7 +143,7 @@ def advance_last_save(state: JobState, now_s: float) -> None:
         return
     checkpoints.last = checkpoints.request = None
     if last.signal:
-        stop_workers(state, StopRequested(signal=last.signal), now_s, last.outcome)
+        stop_workers(state, StopRequested(signal=last.signal, reason=last.stop_reason), now_s, last.outcome)
         return
     reason = f"{last.reason}; {last.outcome}"
     if last.ending is not None:

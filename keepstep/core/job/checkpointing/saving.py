@@ -10,6 +10,7 @@ from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, 
 from keepstep.core.job.checkpointing.interval import interval_s, retry_s
 from keepstep.core.job.first_start import runs_unprotected
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails, why_no_mode
+from keepstep.core.origin import resume_clause
 from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
@@ -200,7 +201,7 @@ def saved_outcome(state: JobState, step: int) -> str:
         return f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
     if state.checkpoints.last is not None and state.checkpoints.last.may_not_resume:
         return f"step {step} is saved, but a resume may fail in the same way"
-    return f"step {step} is saved, and the same command resumes from it"
+    return f"step {step} is saved{resume_clause(state.config.origin)}"
 
 
 # ---- open saves ---------------------------------------------------------------------------------

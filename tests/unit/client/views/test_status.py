@@ -154,7 +154,7 @@ def test_spares_line_explains_missing_spares() -> None:
     assert line(2, hot=1, starting=1) == "spares: 1 hot, 1 starting of 2"
     assert line(1, starting=1) == "spares: 1 starting of 1: recovery would have to wait for one to start"
     assert line(1, slots_free=1).endswith("none of 1: recovery would have to wait for one to start")
-    assert line(1).endswith("none of 1, and no free slot: add a node (keepstep agent --join)")
+    assert line(1).endswith("none of 1, and no free slot: add a node with keepstep agent --join")
     assert line(0) == "spares: none"
 
 

@@ -65,15 +65,17 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         assert (await job.request("GET", "/api/stop"))[0] == 405
         for wrong in (b"{", b"[]", b'{"hard": 1}', b'{"soft": true}', b"[" * 50_000):
             assert (await job.request("POST", "/api/stop", body=wrong))[0] == 400
+        for reason in (b"1", b'"a\\nb"', b'"%s"' % (b"a" * 5000)):
+            assert (await job.request("POST", "/api/stop", body=b'{"reason": %s}' % reason))[0] == 400
         assert (await job.request("POST", "/api/stop", body=bytes(100_000)))[0] == 413
         assert not any(isinstance(event, evt.StopRequested) for event in machine.received)
-        assert await job.request("POST", "/api/stop", body=b'{"hard": true}') == (
+        assert await job.request("POST", "/api/stop", body=b'{"hard": true, "reason": "it is late"}') == (
             202,
             {"stopping": True, "hard": True},
         )
 
     run_scenario(tmp_path, machine, scenario)
-    assert machine.received[-1] == evt.StopRequested(signal="API", hard=True)
+    assert machine.received[-1] == evt.StopRequested(signal="API", hard=True, reason="it is late")
 
 
 def test_port_in_use_is_a_one_line_error() -> None:

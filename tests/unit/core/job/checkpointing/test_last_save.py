@@ -136,6 +136,17 @@ def test_death_during_the_last_save_leads_to_a_rescue_without_silent_survivors()
     assert [one.ranks for one in of(RescueCheckpoint, job.advance_time(301))] == [(0, 1, 2)]
 
 
+@pytest.mark.parametrize(("saves", "level"), [(True, "warning"), (False, "error")])
+def test_interrupt_is_an_error_only_if_its_save_fails(saves, level):
+    job = training()
+    job.send(StopRequested(signal="SIGINT"))
+    if saves:
+        job.save(11)
+    job.advance_time(1000)
+    job.advance_time(30)
+    assert [line.level for line in of(Log, job.past) if line.text.startswith("stopped by")] == [level]
+
+
 def test_stop_through_the_api_is_not_logged_as_an_error():
     job = training()
     job.send(StopRequested(signal="API", hard=True))
