@@ -28,8 +28,9 @@ def describe_status(status: int | None, oom_killed: bool = False) -> str:
     return f"was killed by {name}" + why
 
 
-def blame_for_exit(status: int | None, *, is_starting: bool) -> str:
+def blame_for_exit(status: int | None, machine_error: str, *, is_starting: bool) -> str:
     """Return `by` for a job that an exit has ended. `is_starting` means that training is known not to have begun."""
     if status is None or status <= 0:
         return ""
-    return "script" if is_starting and status <= 128 else "exit"  # a shell adds 128 to its child's signal
+    is_own_error = status <= 128 and not machine_error  # a shell adds 128 to its child's signal
+    return "script" if is_starting and is_own_error else "exit"

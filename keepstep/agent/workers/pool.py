@@ -28,7 +28,8 @@ from keepstep.agent.workers.environment import (
     worker_environment,
 )
 from keepstep.agent.workers.forkserver import ForkServer, Preloader, SpareForks
-from keepstep.agent.workers.log_files import open_logs
+from keepstep.agent.workers.log_files import log_path, open_logs
+from keepstep.agent.workers.machine_errors import machine_error_in
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.prestart import PrestartedProcess, has_room_for, warn_of_cold_start
 from keepstep.agent.workers.process import Process, bound_to
@@ -561,9 +562,13 @@ class NodeWorkers:
             self._on_exit(worker, worker.dying)
 
     def _exit_event(self, worker: WorkerProcess, status: int | None) -> WorkerExited:
+        # Later, workers report their own errors, and no recovery should wait for this disk.
+        exits_early = (status or 0) > 0 and not self._announcements.generation
+        stderr = log_path(self._run_dir, worker.number, "stderr")
         return WorkerExited(
             worker=worker.number,
             status=status,
+            machine_error=machine_error_in(stderr) if exits_early else "",
             step=step_of(worker.segment) or 0,
             phase=phase_name(worker.segment),
             published=self.published(),

@@ -21,6 +21,7 @@ class WorkerExited(AgentEvent):
         published: The highest value in any segment on that node.
         gone: False if the process has stopped working but still holds its slot. A second event then frees the
             slot.
+        machine_error: The error of a disk or a GPU in its last output, if it exited before the first generation.
     """
 
     worker: int
@@ -31,6 +32,7 @@ class WorkerExited(AgentEvent):
     first_evidence_s: float | None = None
     oom_killed: bool = False
     gone: bool = True
+    machine_error: str = ""
 
 
 @message("WorkerSuspected")

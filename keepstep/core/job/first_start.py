@@ -108,14 +108,16 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
     """As under torchrun, ranks are restarted only if --max-restarts asks for it."""
     launch, config = state.members.launch, state.config
     when = " before it reached keepstep.init()" if config.expects_init and not launch.obstacle else ""
+    error = f" ({worker.machine_error})" if worker.machine_error else ""
     reason = (
-        f"{_name(state, worker)} {describe_status(worker.status)}{when}: "
+        f"{_name(state, worker)} {describe_status(worker.status)}{error}{when}: "
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:
         # A script that cannot choose a mode, or has not for minutes, may have been training.
         can_choose = config.expects_init or config.transparent
-        by = blame_for_exit(worker.status, is_starting=can_choose and launch.notice_at_s is not None)
+        is_starting = can_choose and launch.notice_at_s is not None
+        by = blame_for_exit(worker.status, worker.machine_error, is_starting=is_starting)
         state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
         return
     launch.restart_count += 1

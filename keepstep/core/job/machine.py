@@ -414,6 +414,7 @@ class JobMachine:
         if not event.gone and (state.lifecycle.finishing or not worker.active):
             return
         worker.step, worker.phase = max(worker.step, event.step), event.phase
+        worker.machine_error = event.machine_error
         advance_published(state, event.worker, event.published)
         text, evidence_s = describe_status(event.status, event.oom_killed), event.first_evidence_s
         process_lost(state, worker, event.status, text, now_s, "death", evidence_s, gone=event.gone)

@@ -86,6 +86,7 @@ class Worker:
         "_membership",
         "_stage",
         "finished",
+        "machine_error",
         "node",
         "number",
         "phase",
@@ -108,6 +109,7 @@ class Worker:
         self.step = 0
         self.status: int | None = None
         self.phase = ""  # phase of its main thread at exit
+        self.machine_error = ""  # see `WorkerExited`
         self.finished = False
         self.released = False
         self._stage = WorkerStage.STARTING

@@ -175,7 +175,7 @@ def _spare_lost(
                 code,
                 f"{who} {text} before it reached keepstep.init() (in place of dist.init_process_group): see {log}",
                 now_s,
-                by=blame_for_exit(status, is_starting=True),
+                by=blame_for_exit(status, worker.machine_error, is_starting=True),
             )
         elif state.lifecycle.restarting and state.restarts.start_failures >= state.config.start_failure_limit:
             reason = f"{who} {text} while starting ({state.restarts.start_failures} start failures in a row)"

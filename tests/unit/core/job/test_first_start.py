@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from keepstep.client.views.status import progress_line, summary_lines
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
-from keepstep.core.events import AgentJoined, WorkerIdle
+from keepstep.core.events import AgentJoined, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.ledger.incidents import IncidentIndex
@@ -52,6 +54,21 @@ def test_slow_imports_are_shown_as_starting_until_the_notice() -> None:
     assert shown() == ["starting", "starting"] and "unprotected" not in job.log_text()
     job.advance_time(200)
     assert shown() == ["protection off", "protection off"] and "runs unprotected" in job.log_text()
+
+
+@pytest.mark.parametrize("expects_init", [True, False])
+@pytest.mark.parametrize(("machine_error", "by"), [("", "script"), ("Input/output error", "exit")])
+def test_early_exit_is_not_blamed_on_the_script_after_a_disk_error(
+    expects_init: bool, machine_error: str, by: str
+) -> None:
+    config = JobConfig(
+        world_size=1, expects_init=expects_init, transparent=not expects_init, default_restart_budget=True
+    )
+    job = Job(JobMachine(config))
+    job.send(AgentJoined(node="here", slots=1))
+    job.send(WorkerExited(worker=0, status=1, machine_error=machine_error))
+    [end] = job.persisted("end")
+    assert end["by"] == by
 
 
 def test_a_killed_unprotected_rank_fails_the_job() -> None:
