@@ -5,6 +5,7 @@ This module only defines and parses them.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -154,3 +155,23 @@ def _from_fields(text: str, fields: Mapping[str, str], kind: str) -> Fault:
         )
     except ValueError as error:
         raise ValueError(f"fault {text!r}: {error}") from None
+
+
+def read_faults(text: str) -> list[Fault]:
+    """Parse KEEPSTEP_FAULTS: a JSON list of mappings or of texts such as "rank=2,step=7"."""
+    return [
+        parse_fault(entry) if isinstance(entry, str) else fault_from_mapping(entry)
+        for entry in json.loads(text or "[]")
+        if not (isinstance(entry, str) and is_check_fault(entry))
+    ]
+
+
+def read_check_faults(text: str) -> list[CheckFault]:
+    """Parse the entries of KEEPSTEP_FAULTS that make a spare check fail."""
+    entries = json.loads(text or "[]")
+    return [parse_check_fault(e) for e in entries if isinstance(e, str) and is_check_fault(e)]
+
+
+def marker_name(number: int) -> str:
+    """Return the path, in the run directory, of the file that shows that fault `number` has been injected."""
+    return f"faults/{number}.done"

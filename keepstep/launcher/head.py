@@ -37,6 +37,7 @@ from keepstep.controller.api.server import Server, bind
 from keepstep.controller.controller import Controller
 from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
+from keepstep.core.faults import marker_name, read_faults
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
@@ -295,6 +296,8 @@ class _Job:
                 await server.stop()
                 await dashboard.close()
         heads.seal()
+        if code == 0 and (missed := missed_faults(os.environ.get("KEEPSTEP_FAULTS", ""), self._run_dir.path)):
+            log_line(missed, "warning")
         for line in overhead_lines(self.controller.overhead.body()):
             log_line(line)
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
@@ -512,6 +515,21 @@ def _spec(options: RunOptions) -> JobSpec:
         env=options.env,
         judged_above=value_thresholds(options.policy),
         **options.worker_settings(),
+    )
+
+
+def missed_faults(variable: str, run_dir: Path) -> str | None:
+    """Return a warning about the faults of KEEPSTEP_FAULTS that have left no marker, or None."""
+    try:
+        faults = read_faults(variable)
+    except (ValueError, TypeError) as error:
+        return f"KEEPSTEP_FAULTS is not valid: {error}"
+    markers = ((fault, run_dir / marker_name(number)) for number, fault in enumerate(faults))
+    if not (missed := [str(fault) for fault, marker in markers if not os.path.exists(marker)]):
+        return None
+    return (
+        f"KEEPSTEP_FAULTS has faults that were not injected: {'; '.join(missed)}. The rank never reached that "
+        "point, or its node has another run directory"
     )
 
 

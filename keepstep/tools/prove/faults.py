@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.faults import GPU_ERROR, Fault, parse_fault
+from keepstep.core.faults import GPU_ERROR, Fault, marker_name, parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove.compare import Death
 
@@ -102,7 +102,7 @@ def find_injections(
     }
     found = []
     for number, fault in enumerate(faults):
-        worker = _marked_worker(run_dir / "faults" / f"{number}.done")
+        worker = _marked_worker(run_dir / marker_name(number))
         incident = None if worker is None else incident_of.get(worker)
         found.append(Injection(fault=fault, worker=worker, incident=incident))
     return found

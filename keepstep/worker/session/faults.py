@@ -7,7 +7,6 @@ job: a marker file in the run directory keeps the replacement from repeating it.
 from __future__ import annotations
 
 import functools
-import json
 import os
 import random
 import signal
@@ -22,15 +21,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
-from keepstep.core.faults import (
-    GPU_ERROR,
-    CheckFault,
-    Fault,
-    fault_from_mapping,
-    is_check_fault,
-    parse_check_fault,
-    parse_fault,
-)
+from keepstep.core.faults import GPU_ERROR, Fault, marker_name, read_faults
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.process import error_classifier
 
@@ -45,28 +36,13 @@ GPU_ERROR_TEXT = "CUDA error: uncorrectable ECC error encountered (injected by K
 GPU_QUERY_DELAY_S = 1.5  # about when `StallWatch` queries the GPU of a rank without progress
 
 
-def read_faults(text: str) -> list[Fault]:
-    """Parse KEEPSTEP_FAULTS: a JSON list of mappings or of texts such as "rank=2,step=7"."""
-    return [
-        parse_fault(entry) if isinstance(entry, str) else fault_from_mapping(entry)
-        for entry in json.loads(text or "[]")
-        if not (isinstance(entry, str) and is_check_fault(entry))
-    ]
-
-
-def read_check_faults(text: str) -> list[CheckFault]:
-    """Parse the entries of KEEPSTEP_FAULTS that make a spare check fail."""
-    entries = json.loads(text or "[]")
-    return [parse_check_fault(e) for e in entries if isinstance(e, str) and is_check_fault(e)]
-
-
 class Faults:
     """The faults configured for this job, and their injection points."""
 
-    def __init__(self, faults: list[Fault], marker_dir: Path, session: Session) -> None:
+    def __init__(self, faults: list[Fault], run_dir: Path, session: Session) -> None:
         self._faults = list(enumerate(faults))
         self.ordered = bool(faults)  # checked by callers, so that steps without faults make no calls
-        self._marker_dir = marker_dir
+        self._run_dir = run_dir
         self._session = session
         self._random = random.Random(os.environ.get("KEEPSTEP_FAULT_SEED", str(os.getpid())))
         self._block_s = 0.01
@@ -78,7 +54,7 @@ class Faults:
     def from_environment(cls, session: Session) -> Faults:
         """Read the faults from KEEPSTEP_FAULTS. There are none if it is unset."""
         faults = read_faults(os.environ.get("KEEPSTEP_FAULTS", ""))
-        return cls(faults, Path(session.identity.run_dir) / "faults", session)
+        return cls(faults, Path(session.identity.run_dir), session)
 
     def at(self, place: str) -> None:
         """Inject any fault configured for this rank and step at `place`."""
@@ -145,10 +121,10 @@ class Faults:
         return [(n, f) for n, f in self._faults if f.rank == rank and f.step == step]
 
     def _marker(self, number: int) -> Path:
-        return self._marker_dir / f"{number}.done"
+        return self._run_dir / marker_name(number)
 
     def _claim(self, number: int) -> bool:
-        self._marker_dir.mkdir(parents=True, exist_ok=True)
+        self._marker(number).parent.mkdir(parents=True, exist_ok=True)
         try:
             with open(self._marker(number), "x", encoding="ascii") as marker:
                 marker.write(f"{time.time():.6f} worker {self._session.worker}\n")
@@ -189,17 +165,25 @@ class Faults:
         timer.start()
 
     def _in_backward(self, number: int, fault: Fault) -> None:
-        """Inject the fault when the second gradient is computed. Tensor hooks do not alter the graph."""
+        """Inject the fault at the gradient of a second module's output, or of the only one.
+
+        Tensor hooks do not alter the graph.
+        """
         seen = 0
+        watched = 0
 
         def arrived(_: torch.Tensor) -> None:
             nonlocal seen
             seen += 1
-            if seen == BACKWARDS_BEFORE_FAULT:
+            if seen == min(watched, BACKWARDS_BEFORE_FAULT):
                 self._inject(number, fault)
 
         def watch(output: object) -> None:
+            nonlocal watched
+            if isinstance(output, tuple) and output:
+                output = output[0]
             if isinstance(output, torch.Tensor) and output.requires_grad:
+                watched += 1
                 output.register_hook(arrived)
 
         self._on_forward(watch)

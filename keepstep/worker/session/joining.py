@@ -11,6 +11,7 @@ import torch._dynamo  # the first optimizer takes half a second to import it, wh
 
 from keepstep.core.actions import CheckSpare
 from keepstep.core.events import ModeChosen
+from keepstep.core.faults import read_check_faults
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
@@ -22,7 +23,6 @@ from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
-from keepstep.worker.session.faults import read_check_faults
 from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.lent_communicators import lend_communicator
 from keepstep.worker.session.progress import LoopProgress
