@@ -54,6 +54,7 @@ from keepstep.core.events import Event, UsageRejected, WorkerExited, WorkerFinis
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.forking import WaitingChild
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import (
@@ -212,6 +213,9 @@ class Agent:
     async def _open_socket(self) -> WorkerSocket:
         try:
             self._config.run_dir.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise RunDirectory(self._config.run_dir).unwritable(error.strerror) from None
+        try:
             path = self._dirs.make_sockets() / SOCKET_NAME
             self._socket = WorkerSocket(path, self._config.token, self._worker_service, self._store)
             await self._socket.open()

@@ -29,7 +29,9 @@ def archive_previous_run(run_dir: RunDirectory, options: RunOptions) -> str | No
             return f"the previous run with this --rdzv-id was moved to {target}"
         return f"the previous run's logs were moved to {move_run_files(run_dir.path, options)}"
     except OSError as error:
-        raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
+        raise UsageError(
+            f"cannot move the previous run out of {run_dir.path} ({error.strerror}): choose another --log-dir"
+        ) from None
 
 
 def _is_over(run_dir: RunDirectory, options: RunOptions) -> bool:

@@ -115,9 +115,13 @@ class RunDirectory:
             for part in _PARTS:
                 (self.path / part).mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise UsageError(f"cannot write the log directory {self.path}: {error.strerror}") from None
+            raise self.unwritable(error.strerror) from None
         if not os.access(self.path, os.W_OK | os.X_OK):
-            raise UsageError(f"cannot write the log directory {self.path}: permission denied")
+            raise self.unwritable("permission denied")
+
+    def unwritable(self, why: str | None) -> UsageError:
+        """Return the error for a directory that cannot be created or written."""
+        return UsageError(f"cannot write the log directory {self.path} ({why}): choose another --log-dir")
 
     def publish_address(
         self,

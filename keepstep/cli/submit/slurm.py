@@ -138,9 +138,15 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
         echo_document(text)
         return
     # Slurm fails a job whose output file cannot be created, and has nowhere to say why.
-    _check_writable(Path(batch.value_of("output") or "slurm.out").absolute().parent, "the job's output")
+    _check_writable(
+        Path(batch.value_of("output") or "slurm.out").absolute().parent,
+        "the job's output",
+        "--sbatch=--output=FILE",
+    )
     run_dir = run_directory(submission, "ID")
-    _check_writable(next(path for path in (run_dir, *run_dir.parents) if path.exists()), "the run directory")
+    _check_writable(
+        next(path for path in (run_dir, *run_dir.parents) if path.exists()), "the run directory", "--log-dir"
+    )
     job = jobs.submit_if_schedulable(text, options)
     run_dir = run_directory(submission, job)
     with contextlib.suppress(OSError):  # only a copy: the job is queued either way
@@ -155,9 +161,11 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     )
 
 
-def _check_writable(folder: Path, what: str) -> None:
+def _check_writable(folder: Path, what: str, option: str) -> None:
     if "%" not in str(folder) and not (folder.is_dir() and os.access(folder, os.W_OK | os.X_OK)):
-        raise UsageError(f"cannot create {what}: {folder} is not a writable directory")
+        raise UsageError(
+            f"cannot create {what}: {folder} is not a writable directory: choose another with {option}"
+        )
 
 
 def _command(submission: Submission, batch: BatchOptions) -> list[list[str]]:

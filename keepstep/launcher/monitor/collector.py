@@ -113,7 +113,7 @@ def _claim(run_dir: RunDirectory) -> Iterator[None]:
             (run_dir.path / "net").mkdir(parents=True, exist_ok=True)
             lock = stack.enter_context((run_dir.path / "net" / ".lock").open("w"))
         except OSError as error:
-            raise UsageError(f"cannot write the log directory {run_dir}: {in_short(error)}") from None
+            raise run_dir.unwritable(in_short(error)) from None
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

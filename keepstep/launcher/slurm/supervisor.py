@@ -166,7 +166,7 @@ class _Supervisor:
             attempt.run.withdraw_address()
             attempt.save(self._options.trust.token or new_token())
         except OSError as error:
-            raise UsageError(f"cannot write the run directory {attempt.run_dir}: {error.strerror}") from None
+            raise attempt.run.unwritable(error.strerror) from None
         if attempt.container and attempt.checkpoint_dir:
             try:
                 os.makedirs(attempt.checkpoint_dir, exist_ok=True)

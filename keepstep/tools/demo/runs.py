@@ -211,7 +211,7 @@ def new_folder(out: Path) -> Path:
         except FileExistsError:
             continue
         except OSError as error:
-            raise UsageError(f"cannot write {out}: {error.strerror}") from None
+            raise UsageError(f"cannot write {out} ({error.strerror}): choose another --out") from None
         return folder
     raise UsageError(f"{out} has too many demos with this timestamp: try again")
 

@@ -38,7 +38,7 @@ def open_folder(keep: Path | None) -> Iterator[Folder]:
     try:
         keep.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise UsageError(f"cannot write {keep}: {error.strerror}") from None
+        raise UsageError(f"cannot write {keep} ({error.strerror}): choose another --keep") from None
     if not os.access(keep, os.W_OK | os.X_OK):
-        raise UsageError(f"cannot write {keep}: permission denied")
+        raise UsageError(f"cannot write {keep} (permission denied): choose another --keep")
     yield Folder(keep.resolve(), keep=True)

@@ -46,7 +46,10 @@ def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("run --spares", "requires an argument"),
         ("run --mode dry train.py", "--mode must be run or observe"),
         ("run --log-dir /proc/none train.py", "cannot write the log directory /proc/none"),
-        ("run --log-dir train.py train.py", "cannot write the log directory train.py"),
+        (
+            "run --log-dir train.py train.py",
+            "cannot write the log directory train.py (Not a directory): choose another --log-dir",
+        ),
         ("run --nnodes 2 train.py", "--nnodes 2 needs --rdzv-endpoint HOST:PORT"),
         ("run --nnodes 2 --rdzv-endpoint 127.0.0.1:1 train.py", "needs a token"),
         ("run --nnodes 1:4 train.py", "--nnodes 1:4 needs --rdzv-endpoint"),

@@ -384,7 +384,10 @@ def test_fault_beyond_the_end_is_found_before_the_third_run(
         ("prove --ranks 0 --kill rank=0,step=7 train.py", "Invalid value for '--ranks'"),
         ("prove --spares -1 --kill rank=1,step=7 train.py", "Invalid value for '--spares'"),
         ("prove --limit 0 --kill rank=1,step=7 train.py", "Invalid value for '--limit'"),
-        ("prove --keep train.py --kill rank=1,step=7 train.py", "cannot write train.py"),
+        (
+            "prove --keep train.py --kill rank=1,step=7 train.py",
+            "cannot write train.py (File exists): choose another --keep",
+        ),
         ("prove --keep kept --kill rank=1,step=7 train.py", "kept already contains the runs of a proof"),
         ("prove --nonsense train.py", "No such option: --nonsense"),
     ],
