@@ -491,9 +491,9 @@ def next_run_lines(status: Mapping[str, Any]) -> list[str]:
 
 def ending_lines(status: Mapping[str, Any]) -> list[str]:
     """Say why the job has ended or has no controller, and what follows. Empty for a running job."""
-    if status["exit_code"] is None:
-        return controller_down_lines(status)
-    return [end_line(status), *next_run_lines(status)]
+    if status.get("exit_code") is not None:
+        return [end_line(status), *next_run_lines(status)]
+    return controller_down_lines(status) if status.get("state") in ("lost", "unreachable") else []
 
 
 def status_group(status: dict[str, Any], flags: str = "") -> RenderableType:
