@@ -172,3 +172,16 @@ def test_page_needs_its_token_and_other_sites_cannot_use_it(chromium: Chromium, 
             request = f"fetch('{origin}/api/{path}', {json.dumps(options)})"
             assert chromium.evaluate(f"{request}.then(answer => answer.text(), () => '')") == ""
         assert controller.posts == []
+
+
+@pytest.mark.parametrize(("outcome", "alarms"), [("stopped", 0), ("requeued", 0), ("failed", 2)])
+def test_only_a_failed_job_looks_like_one(
+    chromium: Chromium, tmp_path: Path, outcome: str, alarms: int
+) -> None:
+    controller = ScriptedController(NAMES, per_node=1)
+    controller.status |= {"state": "failed", "outcome": outcome, "exit_code": 143, "reason": "it is over"}
+    with controller.watched(tmp_path) as url:
+        page = Dashboard(chromium, url)
+        page.wait_for("h1", outcome)
+        page.wait_for(".banner", "it is over")
+        assert page.count("h1 .bad, .banner.bad") == alarms and not page.exceptions()
