@@ -8,13 +8,16 @@ script. So the console compares the frames. The exception's own lines, which may
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 HOLD_S = 1.0  # a worker's log is polled, so a traceback may arrive in two parts
 REMEMBER_S = 900.0  # longer than the wait for a replacement; after that, "above" would be hard to find
 MAX_REMEMBERED = 64
 MAX_HELD_LINES = 2000
+MAX_QUOTED_LINES = 200
 LAUNCHER = "keepstep:"
+REPEATED = "Same traceback as above"
 _SOURCE = re.compile(rf"\[[^\]]*\]|{LAUNCHER}")
 _HEADER = re.compile(r"(?:Original |Exception Group )?Traceback \(most recent call last\):$")
 
@@ -90,10 +93,19 @@ class TracebackFilter:
         # A worker that repeats its own traceback has survived the error, and logs it on purpose.
         is_own = earlier is not None and source == earlier.source != LAUNCHER
         if frames and is_recent and not is_own:
-            text = f"{held.margin}Same traceback as above, ending in {frames[-1]}"
+            text = f"{held.margin}{REPEATED}, ending in {frames[-1]}"
             return [OutputLine(text=text, error=held.header.error, style=held.header.style)]
         self._shown.pop(key, None)
         self._shown[key] = _ShownTraceback(source=source, time_s=now_s)
         if len(self._shown) > MAX_REMEMBERED:
             del self._shown[next(iter(self._shown))]
         return [held.header, *held.lines]
+
+
+def last_lines(lines: Sequence[str], count: int) -> Sequence[str]:
+    """Return the end of a console. If that refers to an earlier traceback, start there, within `MAX_QUOTED_LINES`."""
+    start = max(0, len(lines) - count)
+    if any(REPEATED in line for line in lines[start:]):
+        recent = range(max(0, len(lines) - MAX_QUOTED_LINES), len(lines))
+        start = min(start, max((index for index in recent if _HEADER.search(lines[index])), default=start))
+    return lines[start:]

@@ -26,6 +26,7 @@ import psutil
 
 from keepstep.client.step_reports import ReportReader, StepReport
 from keepstep.errors import KeepstepError
+from keepstep.launcher.tracebacks import last_lines
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
 
@@ -130,7 +131,7 @@ class LaunchedJob:
 
     def last_output(self, lines: int = 15) -> str:
         text = self.console_path.read_text(errors="replace").splitlines()
-        return "\n".join(text[-lines:])
+        return "\n".join(last_lines(text, lines))
 
     def workers(self) -> dict[int, int]:
         """Return the PID of each live worker, excluding data loader processes."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from keepstep.core.faults import Fault
 from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
+from keepstep.launcher.tracebacks import REPEATED
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import (
     Death,
@@ -40,7 +42,9 @@ BASELINE_RUNS = ("undisturbed-1", "undisturbed-2")
 TORCHRUN_RUN = "torchrun"
 FAULT_RUN = "with-faults"
 RUNS = (*BASELINE_RUNS, TORCHRUN_RUN, FAULT_RUN)
-SHOWN_PREFIXES = ("keepstep: generation ", "keepstep: incident ", "keepstep: error: ", "keepstep: warning: ")
+SHOWN_LINE = re.compile(r"keepstep: (generation |incident |error: |warning: |.*: all ranks start at )")
+# The workers' output is not shown, and the proof itself explains a fault that was not injected.
+HIDDEN_TEXTS = (REPEATED, "warning: KEEPSTEP_FAULTS ")
 
 
 class Inconclusive(KeepstepError):  # noqa: N818  # an outcome rather than a bug
@@ -256,7 +260,7 @@ def _run(
             record.poll()
             view.reached(record.steps)
             for text in job.console_lines():
-                if text.startswith(SHOWN_PREFIXES):
+                if SHOWN_LINE.match(text) and not any(hidden in text for hidden in HIDDEN_TEXTS):
                     view.note(text.removeprefix("keepstep: "))
             return code is not None or is_far_enough()
 

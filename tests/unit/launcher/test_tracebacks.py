@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.console import Terminal
-from keepstep.launcher.tracebacks import HOLD_S, REMEMBER_S, OutputLine, TracebackFilter
+from keepstep.launcher.tracebacks import HOLD_S, REMEMBER_S, OutputLine, TracebackFilter, last_lines
 
 HEADER = "Traceback (most recent call last):"
 RANK_0, RANK_1 = "[rank 0 | worker 0 | gen 0] ", "[rank 1 | worker 1 | gen 0] "
@@ -106,3 +106,10 @@ def test_unfinished_traceback_is_printed_at_the_end(tmp_path: Path) -> None:
         terminal.line(RANK_0 + HEADER, error=True)
         terminal.close()
     assert (tmp_path / "out").read_text() == f"{RANK_0}{HEADER}\n"
+
+
+def test_end_of_a_console_includes_the_traceback_that_it_refers_to() -> None:
+    lines = [*lines_of(RANK_0, f"before\n{trace()}" + "between\n" * 20), *lines_of(RANK_1, trace())]
+    console = [line.text for line in fed(TracebackFilter(has_one_file=True), lines)]
+    assert last_lines(console, 5) == console[1:]
+    assert last_lines(console, 1) == console[-1:]
