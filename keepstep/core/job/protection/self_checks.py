@@ -16,6 +16,7 @@ from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPas
 from keepstep.core.job.protection.replica_rules import fingerprint_seen
 from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
+from keepstep.core.text import counted
 
 STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.fallback`
 # These two checks turn protection off for every rank, whichever rank fails them.
@@ -73,8 +74,10 @@ def protection(state: JobState) -> Protection:
     if not failing:
         return Protection(on=True)
     first = min(failing)
-    more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
-    return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+    reason = f"rank {first}: {failing[first]}"
+    if len(failing) > 1:
+        reason = f"{reason.rstrip('.')} (and {counted(len(failing) - 1, 'more rank')})"
+    return Protection(on=False, reason=reason, ranks=tuple(sorted(failing)))
 
 
 def _with_advice(state: JobState, reason: str) -> str:

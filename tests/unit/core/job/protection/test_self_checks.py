@@ -140,6 +140,14 @@ def test_failed_record_check_unprotects_only_that_rank() -> None:
     assert closed(job)[-1]["resolution"] == "unprotected"
 
 
+def test_reason_counts_the_other_unprotected_ranks() -> None:
+    job = training()
+    for worker in (0, 1):
+        job.send(SelfCheckFailed(worker=worker, check="record", reason="it is too large. Delete it."))
+    reason = job.machine.snapshot()["protection"]["reason"]
+    assert reason == "rank 0: it is too large. Delete it (and 1 more rank)"
+
+
 def test_protection_resumes_when_the_check_passes() -> None:
     job = training()
     job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
