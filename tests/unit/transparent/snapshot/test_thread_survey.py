@@ -135,6 +135,15 @@ def test_a_prefetcher_is_reported_by_its_loader(found, name):
     assert "DataLoader with num_workers > 0" in problem
 
 
+def test_a_prefetcher_of_monai_is_reported_with_its_own_alternative(tmp_path):
+    # PyTorch's loader would lack MONAI's collation and seeding.
+    imports = "import importlib; os.link(background.__file__, 'site-packages/monai.py')\n"
+    imports += "importlib.invalidate_caches(); import monai\n"
+    found = run_cases(tmp_path, {"loader": "held = monai.Subclass(range(9))"}, imports)
+    (problem,), _ = found["loader"]
+    assert "Use monai.data.DataLoader with num_workers > 0" in problem
+
+
 @pytest.mark.parametrize("name", UNCOPYABLE)
 def test_work_in_progress_is_reported_by_its_variable(found, name):
     problems, _ = found[name]
