@@ -82,7 +82,7 @@ class PendingRequests:
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Event] = {}
 
-    async def submit(self, event: Request, put: Callable[[Request], None]) -> str | None:
+    async def submit(self, event: evt.Event, put: Callable[[evt.Event], None]) -> str | None:
         """Queue a request and wait until it is processed. Return an error message on timeout."""
         done = self._waiting[id(event)] = asyncio.Event()
         put(event)
@@ -262,6 +262,11 @@ class Controller:
     async def request(self, event: Request) -> str | None:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""
         return self._machine.rejection_reason(event) or await self._requests.submit(event, self._put)
+
+    async def catch_up(self) -> None:
+        """If several events are queued, wait until they are processed, for at most `ACCEPT_S`."""
+        if self._events.qsize() > 1 and not self.ended:
+            await self._requests.submit(evt.Ticked(), self._put)
 
     def report(self, event: PreemptionEvent | evt.NetworkRated) -> None:
         """Queue the result of a preemption action, or of a window of the fleet monitor."""

@@ -102,7 +102,7 @@ class HealthMonitor:
             rule.matches(signal) for rule in self._rules_by_kind.get(signal.kind, self._wildcard_rules)
         )
 
-    def report(self) -> dict[str, Any]:
+    def report(self, *, with_readings: bool = True) -> dict[str, Any]:
         """Build the response to GET /api/health: every node with its readings, most severe first."""
         snapshot = self._snapshot()
         slots = {item["node"]: item["slots"] for item in snapshot["nodes"]}
@@ -117,13 +117,14 @@ class HealthMonitor:
                         str(slot): {"verdict": decisions.get((node, slot), "")}
                         for slot in range(slots.get(node, 0))
                     },
-                    "readings": self._readings(node),
+                    "readings": self.readings(node) if with_readings else [],
                 }
                 for node in sorted({*slots, *self._nodes})
             },
         }
 
-    def _readings(self, node: str) -> list[dict[str, Any]]:
+    def readings(self, node: str) -> list[dict[str, Any]]:
+        """Return one node's readings in the report."""
         found = [
             {
                 "source": item.signal.source,

@@ -14,6 +14,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from keepstep.config.addresses import is_loopback
+from keepstep.controller.api.asgi import admit
 from keepstep.controller.api.bodies import JsonResponse
 from keepstep.wire.auth import same_token
 
@@ -49,26 +50,41 @@ class Guard:
             await send(message)
 
         rejection = self._reject(scope["path"], Headers(scope=scope)) if scope["type"] == "http" else None
+        if scope["type"] == "http" and rejection is None and not _is_public(scope["path"]):
+            await admit(scope)
         await (rejection or self._app)(scope, receive, send_with_headers)
 
     def _reject(self, path: str, headers: Headers) -> Response | None:
         host = headers.get("host", "")
         if self._loopback_only and not _names_loopback(host):
             return JsonResponse({"error": "open the dashboard as localhost or 127.0.0.1"}, 403)
-        if path == "/" or path.startswith("/static/"):
+        if _is_public(path):
             return None
-        own_origins = (None, f"http://{host}", f"https://{host}")
-        if headers.get("origin") not in own_origins or headers.get("sec-fetch-site", "none") not in (
-            "same-origin",
-            "none",
-        ):
+        if headers.get("sec-fetch-site", "none") not in ("same-origin", "none"):
             return JsonResponse({"error": "requests from other sites are not accepted"}, 403)
+        if not _has_own_origin(headers):
+            error = "requests from other sites are not accepted: a proxy must set X-Forwarded-Host"
+            return JsonResponse({"error": error}, 403)
         scheme, _, presented = headers.get("authorization", "").partition(" ")
         if scheme.lower() != "bearer" or not same_token(presented.strip(), self._token):
             error = "the dashboard's token is missing or wrong: open the whole URL that Keepstep printed"
             return JsonResponse({"error": error}, 401, {"WWW-Authenticate": "Bearer"})
         self._on_viewed()
         return None
+
+
+def _is_public(path: str) -> bool:
+    return path == "/" or path.startswith("/static/")
+
+
+def _has_own_origin(headers: Headers) -> bool:
+    """Return whether a request that names its origin comes from the host to which the browser sent it.
+
+    A proxy names that host in X-Forwarded-Host. Another site cannot add that header, because CORS is never allowed.
+    """
+    hosts = (headers.get("host", ""), headers.get("x-forwarded-host", "").partition(",")[0].strip())
+    origins = [f"{scheme}://{host}" for scheme in ("http", "https") for host in hosts if host]
+    return headers.get("origin") in (None, *origins)
 
 
 def _names_loopback(host_header: str) -> bool:

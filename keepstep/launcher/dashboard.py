@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from keepstep.config.addresses import Endpoint
-from keepstep.controller.api.server import bind
+from keepstep.controller.api.server import bind, connection_waits
 from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
@@ -79,7 +79,7 @@ class OnDemandDashboard:
         crashes, reason = 0, f"it keeps exiting, see {self._log_file}"
         try:
             while crashes < MAX_CRASHES:
-                await _connection_waits(listener)
+                await connection_waits(listener)
                 crashes += await self._serve(listener, token) != 0  # it exits with 0 when nobody looks
         except OSError as error:
             reason = f"it cannot be started: {error.strerror or error}"
@@ -101,13 +101,3 @@ class OnDemandDashboard:
         assert process.stdin is not None
         process.stdin.write(f"{token}\n".encode())
         return await process.wait()
-
-
-async def _connection_waits(listener: socket.socket) -> None:
-    """Return once a client has connected, without accepting it."""
-    loop, connected = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(listener, connected.set)
-    try:
-        await connected.wait()
-    finally:
-        loop.remove_reader(listener)

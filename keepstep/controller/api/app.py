@@ -15,7 +15,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import backfill, diagnostics, health, migration, net, network, signals
+from keepstep.controller.api.asgi import admit
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
+from keepstep.controller.api.changes import ChangeQueue
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.escaping import has_controls
@@ -56,11 +58,7 @@ def build_app(
         return JsonResponse({"job": controller.spec.job, "incidents": controller.incidents.all()})
 
     async def incident(request: Request) -> Response:
-        number = request.path_params["number"]
-        found = controller.incidents.get(number)
-        if found is None:
-            raise HTTPException(404, f"there is no incident {number}")
-        return JsonResponse(found)
+        return JsonResponse(diagnostics.find_incident(controller, request))
 
     async def replicas(request: Request) -> Response:
         return JsonResponse(controller.replicas())
@@ -73,6 +71,7 @@ def build_app(
         controller.request_stop(API_STOP, hard=hard, reason=reason)
         return JsonResponse({"stopping": True, "hard": hard}, status_code=202)
 
+    changes = ChangeQueue(controller)
     app = Starlette(
         routes=[
             Route("/api/job", job),
@@ -85,10 +84,10 @@ def build_app(
             *diagnostics.routes(controller),
             *network.routes(controller),
             *net.routes(monitor),
-            *migration.routes(controller),
-            *signals.routes(controller),
+            *migration.routes(changes),
+            *signals.routes(controller, changes),
             *health.routes(controller),
-            *backfill.routes(controller),
+            *backfill.routes(changes),
             WebSocketRoute("/agent", controller.serve_agent),
         ],
         exception_handlers={HTTPException: error_response},
@@ -128,9 +127,11 @@ class RequireToken:
         self._read_token = read_token(token)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and (rejection := self._reject(Request(scope))) is not None:
-            await rejection(scope, receive, send)
-            return
+        if scope["type"] == "http":
+            if (rejection := self._reject(Request(scope))) is not None:
+                await rejection(scope, receive, send)
+                return
+            await admit(scope)
         await self._app(scope, receive, send)
 
     def _reject(self, request: Request) -> Response | None:

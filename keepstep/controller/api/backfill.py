@@ -2,42 +2,34 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import JsonResponse, read_json_object
+from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.changes import ChangeQueue
 from keepstep.core.events import BackfillAdded, BackfillRemoved
 from keepstep.escaping import has_controls
-
-if TYPE_CHECKING:
-    from keepstep.controller.controller import Controller
 
 MAX_ARGUMENTS = 1000
 MAX_TEXT = 4096
 MAX_PRIORITY = 1000
 
 
-def routes(controller: Controller) -> list[BaseRoute]:
+def routes(changes: ChangeQueue) -> list[BaseRoute]:
     """Return `POST /api/fill` and `/api/fill/remove`. A rejected request gets 409 with the reason."""
 
-    async def submit(event: BackfillAdded | BackfillRemoved) -> Response:
-        rejection = await controller.request(event)
-        if rejection is not None:
-            raise HTTPException(409, rejection)
-        return JsonResponse({"accepted": True}, status_code=202)
-
     async def add(request: Request) -> Response:
-        return await submit(_parse_add(await read_json_object(request)))
+        return await changes.submit(request, _parse_add(await read_json_object(request)))
 
     async def remove(request: Request) -> Response:
         body = await read_json_object(request)
         if set(body) != {"fill"} or type(body["fill"]) is not int:
             raise HTTPException(400, 'expected {"fill": <job number>}')
-        return await submit(BackfillRemoved(fill=body["fill"]))
+        return await changes.submit(request, BackfillRemoved(fill=body["fill"]))
 
     return [
         Route("/api/fill", add, methods=["POST"]),

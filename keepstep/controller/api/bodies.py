@@ -12,11 +12,16 @@ from starlette.responses import JSONResponse
 MAX_BODY_BYTES = 64 << 10
 
 
+def to_json(content: Any) -> bytes:
+    """Return JSON in ASCII. UTF-8 cannot encode the surrogates that stand for a file name's undecodable bytes."""
+    return json.dumps(content, allow_nan=False, separators=(",", ":")).encode()
+
+
 class JsonResponse(JSONResponse):
-    """JSON in ASCII. UTF-8 cannot encode the surrogates that stand for a file name's undecodable bytes."""
+    """A response whose body is from `to_json`."""
 
     def render(self, content: Any) -> bytes:
-        return json.dumps(content, allow_nan=False, separators=(",", ":")).encode()
+        return to_json(content)
 
 
 async def read_body(request: Request) -> bytes:

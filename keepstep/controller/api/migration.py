@@ -2,45 +2,40 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import JsonResponse, read_json_object
+from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.changes import ChangeQueue
 from keepstep.core.events import DrainRequested, MigrationRequested, UndrainRequested
 from keepstep.escaping import has_controls
-
-if TYPE_CHECKING:
-    from keepstep.controller.controller import Controller
 
 MAX_TEXT = 500
 
 
-def routes(controller: Controller) -> list[BaseRoute]:
+def routes(changes: ChangeQueue) -> list[BaseRoute]:
     """Return `POST /api/moves`, `/api/drains` and `/api/undrains`. A rejected request gets 409 with the
     reason.
     """
 
-    async def submit(event: MigrationRequested | DrainRequested | UndrainRequested) -> Response:
-        rejection = await controller.request(event)
-        if rejection is not None:
-            raise HTTPException(409, rejection)
-        return JsonResponse({"accepted": True}, status_code=202)
-
     async def move(request: Request) -> Response:
         body = await _body(request, required=("rank",), texts=("to", "reason", "by"))
-        return await submit(MigrationRequested(**body))
+        return await changes.submit(request, MigrationRequested(**body))
 
     async def drain(request: Request) -> Response:
-        return await submit(
-            DrainRequested(**await _body(request, required=("node",), texts=("node", "reason", "by")))
+        return await changes.submit(
+            request,
+            DrainRequested(**await _body(request, required=("node",), texts=("node", "reason", "by"))),
         )
 
     async def undrain(request: Request) -> Response:
-        return await submit(UndrainRequested(**await _body(request, required=("node",), texts=("node",))))
+        return await changes.submit(
+            request, UndrainRequested(**await _body(request, required=("node",), texts=("node",)))
+        )
 
     return [
         Route("/api/moves", move, methods=["POST"]),

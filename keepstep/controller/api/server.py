@@ -1,6 +1,6 @@
-"""The controller's listening socket, plain or TLS.
+"""The controller's listening socket, plain or TLS, and the limit on its connections.
 
-`asgi` limits unauthenticated clients, as `keepstep.agent.peers.server` does on the agents.
+`asgi` limits each client, as `keepstep.agent.peers.server` does on the agents.
 Authorization is in `app`.
 The timeout for an agent's hello is in `keepstep.controller.agents.connection`.
 """
@@ -11,17 +11,25 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+import resource
 import socket
+import time
 
 from starlette.applications import Starlette
 
-from keepstep.controller.api.asgi import AsgiConnection, AsgiConnections
+from keepstep.controller.api.asgi import JOIN_PATH, AsgiConnection, AsgiConnections
+from keepstep.controller.api.stream import has_left
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address
 from keepstep.wire.tls import TlsFiles
 
 BACKLOG = 2048
+MAX_CLIENTS = 4096  # connections other than the agents'
+MIN_STAY_S = 1.0  # a younger connection is not closed to make room, because it may be an agent's
+_RETRY_S = 0.02
 _STOP_TIMEOUT_S = 3
+# How an agent's and a prober's requests begin, without TLS. Anybody can send this, so it only selects a queue.
+_JOIN_PREFIXES = (b"GET /agent ", b"GET /prober ", f"GET {JOIN_PATH} ".encode())
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -72,27 +80,80 @@ class Server:
         if ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
             host = "localhost"
         self.url = f"{'https' if tls else 'http'}://{format_address(name or host, port)}"
-        self._tls_context = tls.server() if tls is not None else None
-        self._connections = AsgiConnections(app)
+        self._connections = AsgiConnections(app, tls.server() if tls is not None else None)
         self.unauthenticated = self._connections.unauthenticated
-        self._listening: asyncio.Task[asyncio.Server] | None = None
+        self._accepting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start serving. Connections made before the task first runs wait in the backlog."""
-        listen = asyncio.get_running_loop().create_server(
-            lambda: AsgiConnection(self._connections), sock=self._sock, ssl=self._tls_context, backlog=BACKLOG
-        )
-        self._listening = asyncio.create_task(listen, name="controller-server")
+        self._sock.setblocking(False)
+        if hasattr(socket, "TCP_DEFER_ACCEPT"):
+            # The kernel then holds a connection back for a second, or until its first bytes can select its queue.
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
+        self._accepting = asyncio.create_task(self._accept_all(), name="controller-server")
 
     async def stop(self) -> None:
         """Close the listener and all connections, within a few seconds."""
-        if self._listening is not None:
-            (await self._listening).close()
+        if self._accepting is not None:
+            self._accepting.cancel()
+            await asyncio.wait({self._accepting})
         self._sock.close()
         self._connections.is_stopping = True
-        tasks = self._connections.tasks
-        for connection in tasks:
+        for connection in self._connections.all:
             connection.shut_down()
+        tasks = [connection.task for connection in self._connections.all]
         # The timeout cancels the tasks, which abort their connections.
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*tasks.values(), return_exceptions=True), _STOP_TIMEOUT_S)
+            await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), _STOP_TIMEOUT_S)
+
+    async def _accept_all(self) -> None:
+        # Clients must leave files for the agents' connections, and for the workers that a recovery starts.
+        open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = MAX_CLIENTS if open_files == resource.RLIM_INFINITY else min(MAX_CLIENTS, open_files // 2)
+        while True:
+            await connection_waits(self._sock)
+            try:
+                while True:
+                    await self._connections.connection_budget.take_turn("accept")
+                    if not self._accept(limit):
+                        break
+            except BlockingIOError:
+                continue
+            except OSError:
+                pass  # such as a lack of files or memory
+            await asyncio.sleep(_RETRY_S)
+
+    def _accept(self, limit: int) -> bool:
+        """Accept a connection, or return False if there is no room for it. Raises OSError."""
+        shared = self._connections
+        oldest = None
+        if len(shared.unauthenticated) + len(shared.admitted) >= limit:
+            oldest, since_s = next(iter((shared.unauthenticated or shared.admitted).items()))
+            if time.monotonic() < since_s + MIN_STAY_S:
+                return False
+        sock, address = self._sock.accept()
+        if (shared.connection_budget.is_exhausted or shared.request_budget.is_exhausted) and has_left(sock):
+            sock.close()
+            return True
+        if oldest is not None:
+            oldest.evict()
+        # Each host has its own queues, so that its clients delay no other host's agent.
+        AsgiConnection(shared, sock, queue_key=(address[0], _is_joining(sock)))
+        return True
+
+
+async def connection_waits(listener: socket.socket) -> None:
+    """Return once a client has connected, without accepting it."""
+    loop, connected = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, connected.set)
+    try:
+        await connected.wait()
+    finally:
+        loop.remove_reader(listener)
+
+
+def _is_joining(sock: socket.socket) -> bool:
+    try:
+        return sock.recv(32, socket.MSG_PEEK | socket.MSG_DONTWAIT).startswith(_JOIN_PREFIXES)
+    except OSError:
+        return False

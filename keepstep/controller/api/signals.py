@@ -9,7 +9,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import JsonResponse, read_json_object
+from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.changes import ChangeQueue
 from keepstep.core.events import (
     SEVERITIES,
     SIGNAL_BOOL_FIELDS,
@@ -18,7 +19,6 @@ from keepstep.core.events import (
     SIGNAL_TEXT_FIELDS,
     SignalSeen,
 )
-from keepstep.errors import WireError
 from keepstep.escaping import has_controls
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 MAX_TEXT = 500
 
 
-def routes(controller: Controller) -> list[BaseRoute]:
+def routes(controller: Controller, changes: ChangeQueue) -> list[BaseRoute]:
     """Return `POST /api/signals`, which takes one signal. An unknown node gets 404."""
 
     async def signal(request: Request) -> Response:
@@ -36,11 +36,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
             raise HTTPException(
                 404, f"there is no node {event.node}: {', '.join(controller.nodes) or 'none'}"
             )
-        try:
-            controller.health.post(event)
-        except WireError as error:
-            raise HTTPException(400, str(error)) from None
-        return JsonResponse({"accepted": True}, status_code=202)
+        return await changes.post_signal(request, event)
 
     return [Route("/api/signals", signal, methods=["POST"])]
 

@@ -11,7 +11,7 @@ import pytest
 from websockets.asyncio.client import ClientConnection
 
 from keepstep.controller.agents.connection import HEARTBEAT, AgentLink
-from keepstep.controller.api.asgi import READ_BYTES
+from keepstep.controller.api.stream import READ_BYTES
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,10 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 from keepstep.controller.api import asgi as unauthenticated
+from keepstep.controller.api import server as listener
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
+from keepstep.controller.api.stream import MAX_UNAUTHENTICATED_BYTES
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from tests.support.certificates import Authority
@@ -31,7 +34,10 @@ def run_with_stop(folder: Path, scenario: Callable[[Job], Awaitable[None]]) -> J
 
 
 async def idle_connection(job: Job) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    return await asyncio.open_connection("127.0.0.1", int(job.server.url.rsplit(":", 1)[1]))
+    """Send one byte, because the kernel holds back a connection without any."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(job.server.url.rsplit(":", 1)[1]))
+    writer.write(b"G")
+    return reader, writer
 
 
 async def is_closed(reader: asyncio.StreamReader) -> bool:
@@ -44,35 +50,58 @@ def test_size_limit_applies_only_before_authentication(tmp_path: Path) -> None:
     async def scenario(job: Job) -> None:
         async with connect(job.websocket_url, proxy=None) as client:
             with contextlib.suppress(ConnectionClosed):
-                await client.send(os.urandom(unauthenticated.MAX_HELLO_BYTES + 1))
+                await client.send(os.urandom(MAX_UNAUTHENTICATED_BYTES + 1))
             with pytest.raises(ConnectionClosed) as closed:
                 await client.recv()
             # Too big: RFC 6455, 7.4.1.
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
         async with agent(job) as authenticated:
-            long = evt.WorkerExited(worker=4, status=1, phase="x" * unauthenticated.MAX_HELLO_BYTES)
+            long = evt.WorkerExited(worker=4, status=1, phase="x" * MAX_UNAUTHENTICATED_BYTES)
             await authenticated.send(encode(long))
             await wait_until_async(lambda: long in job.machine.received)
 
     run_with_stop(tmp_path, scenario)
 
 
-def test_connection_limit_counts_only_unauthenticated_clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("limit", ["connections", "open files"])
+def test_oldest_client_makes_room_at_the_limit_and_agents_do_not_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(unauthenticated, "MAX_UNAUTHENTICATED", 2)
+    monkeypatch.setattr(listener, "MIN_STAY_S", 0.0)
+    monkeypatch.setattr(unauthenticated, "REQUEST_TIMEOUT_S", 600.0)
+    if limit == "connections":
+        monkeypatch.setattr(listener, "MAX_CLIENTS", 2)
+    else:
+        monkeypatch.setattr(listener.resource, "getrlimit", lambda _: (4, 4))
 
     async def scenario(job: Job) -> None:
-        async with agent(job):
+        async with agent(job) as first:
             waiting = [await idle_connection(job), await idle_connection(job)]
             await wait_until_async(lambda: len(job.server.unauthenticated) == 2)
-            reader, writer = await idle_connection(job)
-            assert await is_closed(reader)
-            writer.close()
-            for _, item in waiting:
-                item.close()
-            await wait_until_async(lambda: not job.server.unauthenticated)
-            assert (await job.request("GET", "/api/status"))[0] == 200
+            async with agent(job, replace(HELLO, node="second")):
+                assert await is_closed(waiting[0][0])
+                assert (await job.request("GET", "/api/status"))[0] == 200
+                assert len(job.server.unauthenticated) >= 1 and not waiting[1][0].at_eof()
+                await (await first.ping())
+            for _, writer in waiting:
+                writer.close()
+
+    run_with_stop(tmp_path, scenario)
+
+
+def test_new_client_waits_while_all_others_are_young(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "MIN_STAY_S", 600.0)
+    monkeypatch.setattr(listener, "MAX_CLIENTS", 1)
+
+    async def scenario(job: Job) -> None:
+        reader, writer = await idle_connection(job)
+        await wait_until_async(lambda: len(job.server.unauthenticated) == 1)
+        asking = asyncio.create_task(job.request("GET", "/api/job"))
+        assert not (await asyncio.wait([asking], timeout=0.1))[0]
+        writer.write(b"ET / HTTP/1.0\r\n\r\n")
+        assert b" 401 " in await reader.read()
+        assert (await asking)[0] == 200
+        writer.close()
 
     run_with_stop(tmp_path, scenario)
 
@@ -85,7 +114,7 @@ def test_incomplete_request_is_aborted_at_the_deadline(
     async def scenario(job: Job) -> None:
         async with agent(job) as authenticated:
             reader, writer = await idle_connection(job)
-            writer.write(b"GET / HTTP/1.1\r\nHost: ")
+            writer.write(b"ET / HTTP/1.1\r\nHost: ")
             assert await is_closed(reader)
             writer.close()
             await authenticated.send(encode(evt.WorkerExited(worker=4, status=1)))
@@ -126,13 +155,24 @@ def test_fragments_count_towards_the_first_message_limit(tmp_path: Path) -> None
             with contextlib.suppress(ConnectionClosed):
                 await client.send(
                     [
-                        bytes(unauthenticated.MAX_HELLO_BYTES // 2),
-                        bytes(unauthenticated.MAX_HELLO_BYTES // 2 + 1),
+                        bytes(MAX_UNAUTHENTICATED_BYTES // 2),
+                        bytes(MAX_UNAUTHENTICATED_BYTES // 2 + 1),
                     ]
                 )
             with pytest.raises(ConnectionClosed) as closed:
                 await client.recv()
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
         await wait_until_async(lambda: not job.server.unauthenticated)
+
+    run_with_stop(tmp_path, scenario)
+
+
+def test_frames_before_the_hello_are_limited(tmp_path: Path) -> None:
+    async def scenario(job: Job) -> None:
+        async with connect(job.websocket_url, proxy=None) as client:
+            client.transport.write(b"\x89\x80\0\0\0\0" * 100)  # empty pings
+            with pytest.raises(ConnectionClosed) as closed:
+                await client.recv()
+            assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
 
     run_with_stop(tmp_path, scenario)
