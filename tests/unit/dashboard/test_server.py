@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -62,6 +63,9 @@ def test_document_needs_the_token(viewer: Viewer, name: str) -> None:
         {"Origin": "http://other.example"},
         {"Origin": "http://127.0.0.1:1"},
         {"Origin": "null"},
+        {"Origin": "http://"},
+        {"Origin": "http://other.example", "X-Forwarded-Host": "proxy.example"},
+        {"Host": "rebound.example", "X-Forwarded-Host": "localhost"},
         {"Sec-Fetch-Site": "cross-site"},
         {"Sec-Fetch-Site": "same-site"},
     ],
@@ -75,6 +79,19 @@ def test_foreign_request_is_rejected_even_with_the_token(viewer: Viewer, headers
 def test_tunnel_may_use_any_loopback_name_and_port(viewer: Viewer, host: str) -> None:
     headers = {"Host": host, "Origin": f"http://{host}", "Sec-Fetch-Site": "same-origin"}
     assert viewer.send("/api/state", headers)[0].status == 200
+
+
+@pytest.mark.parametrize("origin", ["https://train.example.org", "http://train.example.org:8080"])
+def test_action_passes_a_proxy_that_is_configured_as_in_the_manual(viewer: Viewer, origin: str) -> None:
+    """nginx passes on the browser's headers, except that `Host` becomes the address in `proxy_pass`."""
+    manual = (Path(__file__).parents[3] / "docs/guides/inspection.md").read_text(encoding="utf-8")
+    variables = {"$http_host": origin.partition("://")[2]}
+    added = {name: variables[value] for name, value in re.findall(r"proxy_set_header (\S+) (\S+);", manual)}
+    headers = {"Origin": origin, "X-Keepstep-Write-Token": "x"}
+    response, body = viewer.send("/api/moves", headers, {"rank": 0})
+    assert response.status == 403 and b"X-Forwarded-Host" in body
+    response, body = viewer.send("/api/moves", headers | added, {"rank": 0})
+    assert response.status == 503 and b"no running controller" in body  # the job has ended
 
 
 def test_page_is_public_and_forbids_inline_scripts_and_frames(viewer: Viewer) -> None:
