@@ -17,7 +17,6 @@ _SRUN_OPTIONS = {
     "--partition": "SLURM_JOB_PARTITION",
     "--account": "SLURM_JOB_ACCOUNT",
     "--gpus-per-node": "SLURM_GPUS_ON_NODE",
-    "--cpus-per-task": "SLURM_CPUS_ON_NODE",
 }
 
 
@@ -51,5 +50,6 @@ def add_node_advice(origin: JobOrigin, options: RunOptions, url: str, environ: M
     command = ["keepstep", *agent_arguments(options, url)]
     if origin.slurm_job is not None:
         inherited = (f"{flag}={environ[name]}" for flag, name in _SRUN_OPTIONS.items() if environ.get(name))
-        command = ["srun", "--nodes=1", *inherited, *command]
+        # Without --exclusive, Slurm may choose a node that the job already has.
+        command = ["srun", "--nodes=1", "--exclusive", "--mem=0", *inherited, *command]
     return f"add a node with {shlex.join(command)}"

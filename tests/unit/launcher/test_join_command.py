@@ -35,7 +35,8 @@ AGENT = "keepstep agent --join http://{}:29400 --token-file '/my run/token' --sl
             "run",
             {"bind": "10.0.0.1:29400"},
             SLURM,
-            f"add a node with srun --nodes=1 --partition=a --gpus-per-node=2 {AGENT.format('10.0.0.1')}",
+            "add a node with srun --nodes=1 --exclusive --mem=0 --partition=a --gpus-per-node=2 "
+            + AGENT.format("10.0.0.1"),
         ),
         ("controller", {}, SLURM, f"add a node with {AGENT.format('127.0.0.1')}"),
         (
