@@ -121,6 +121,7 @@ class RunOptions(WorkerSettings):
     max_restarts: int | None
     takeover_s: float
     policy: Policy
+    exclusions_dir: Path | None = None
     preload: str
     tee: str
     redirects: str
@@ -203,6 +204,8 @@ def resolve_run_options(
         inherited |= dict.fromkeys(_CHECKPOINT_DETAILS)
     else:
         inherited["checkpoint_dir"] = checkpoints.directory
+    exclusions_dir = settings["exclusions_dir"] and (directory / settings["exclusions_dir"]).absolute()
+    inherited["exclusions_dir"] = exclusions_dir
     scheduler = scheduler_variables(command, settings, environ)
     return RunOptions(
         script=script,
@@ -232,6 +235,7 @@ def resolve_run_options(
         require_protection=settings["require_protection"],
         takeover_s=settings["takeover_timeout"],
         policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
+        exclusions_dir=exclusions_dir,
         preload=settings["preload"],
         tee=settings["tee"],
         redirects=settings["redirects"],

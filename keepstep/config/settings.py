@@ -716,6 +716,16 @@ SETTINGS = (
         description="Health policy file, in the format that keepstep policy show prints.",
     ),
     Setting(
+        name="exclusions-dir",
+        group=Group.MONITORING,
+        commands=JOB_COMMANDS,
+        parse=parsers.folder,
+        metavar="DIR",
+        unset="one for each working directory or volume of keepstep submit, otherwise none",
+        description="Remember faulty and drained nodes by name in this directory, and avoid those that it lists.",
+        failover=True,
+    ),
+    Setting(
         name="net-monitor",
         group=Group.MONITORING,
         commands=JOB_COMMANDS,

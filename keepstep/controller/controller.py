@@ -13,6 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
 from starlette.websockets import WebSocket
@@ -28,6 +29,7 @@ from keepstep.controller.diagnostics.bandwidth import run_link_measurement
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.log_collection import LogCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
+from keepstep.controller.exclusions import ExclusionSync
 from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError
 from keepstep.controller.health import HealthMonitor
 from keepstep.controller.metrics import EventCounters, JobMetrics
@@ -41,6 +43,7 @@ from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
 from keepstep.core.policy.rules import Policy
+from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from keepstep.ledger.store import Ledger
@@ -136,6 +139,7 @@ class Controller:
         workers_may_outlive: bool = False,
         policy: Policy | None = None,
         succession: FailoverConfig | None = None,
+        exclusions_dir: Path | None = None,
     ) -> None:
         self.token = token
         self.spec = spec
@@ -169,6 +173,12 @@ class Controller:
         )
         self._end: act.EndJob | None = None
         self.preemption: PreemptionRunner | None = None  # set if preemption is configured
+        self.node_requests: list[dict[str, str]] = []  # set by the scheduler's side, for the status
+        self._exclusions = (
+            None
+            if exclusions_dir is None
+            else ExclusionSync(ExclusionRecord(exclusions_dir), spec.job, self._put, log_line)
+        )
         self._measurements: set[asyncio.Task[None]] = set()
         self._shutdown = ShutdownCoordinator(self._links, machine.away)
         self._ask_all = partial(ask_all, self._links)
@@ -213,9 +223,12 @@ class Controller:
         """
         snapshot = self._machine.snapshot(most)
         status = live_status(snapshot, self.incidents, mode=self.spec.mode, started_s=self._started_s)
+        responding = {node["node"] for node in snapshot["nodes"] if node["state"] == "connected"}
         return {
             **status,
-            "deputies": list(self.replicator.quorum.followers),
+            "deputies": [name for name in self.replicator.quorum.followers if name in responding],
+            "exclusions": [] if self._exclusions is None else self._exclusions.rows(),
+            "node_requests": self.node_requests,
             "overhead": self.overhead.body(),
         }
 
@@ -321,7 +334,11 @@ class Controller:
 
     async def run(self) -> int:
         """Step the state machine until the job ends, then shut down the agents. Return the exit code."""
-        tasks = [asyncio.create_task(item.run()) for item in (self._heartbeats, self.replicator)]
+        tasks = [
+            asyncio.create_task(item.run())
+            for item in (self._heartbeats, self.replicator, self._exclusions)
+            if item
+        ]
         try:
             if self._resumed:
                 self._incident_collector.collect_inherited()
@@ -353,6 +370,8 @@ class Controller:
             self.replicator.release()
             for task in tasks:
                 task.cancel()
+            if self._exclusions is not None:
+                await self._exclusions.close()
             await self._finish_diagnostics()
             if not self._abandoned:
                 await self._shutdown.stop_agents(self._end)
@@ -463,6 +482,9 @@ class Controller:
             case act.MeasureLink():
                 self._measurements.add(task := asyncio.create_task(self._measure(action)))
                 task.add_done_callback(self._measurements.discard)
+            case act.ExcludeMachine() | act.LiftExclusion():
+                assert self._exclusions is not None
+                self._exclusions.execute(action)
             case act.FindPreemptible() | act.PreemptMachine() | act.ReturnMachine():
                 assert self.preemption is not None
                 self.preemption.execute(action)

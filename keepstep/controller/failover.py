@@ -300,7 +300,7 @@ class Replicator:
         if len(reasons) > MAX_REASONS:
             reasons[MAX_REASONS:] = [f"{len(reasons) - MAX_REASONS} more"]
         details = f" ({'; '.join(reasons)})" if reasons else ""
-        fix = ": add one with `keepstep agent --spare-node`" if len(self._nodes) < 2 else ""
+        fix = "; a spare node would count too" if len(self._nodes) < 2 else ""
         return (
             f"that needs two machines besides the controller's, and the job has {len(eligible)}{details}{fix}"
         )

@@ -288,14 +288,20 @@ def _worker_metrics(snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         "keepstep_ranks_playing", "Ranks that have a live worker.", snapshot["ranks_playing"]
     )
     found = Counter(row.get("readiness") or "starting" for row in snapshot["spares"])
-    spares = GaugeMetricFamily("keepstep_spares", "Spare workers by readiness.", labels=["readiness"])
+    spares = GaugeMetricFamily(
+        "keepstep_spares",
+        "Spare workers by readiness, without those on drained or unresponsive nodes.",
+        labels=["readiness"],
+    )
     for name in READINESS:
         spares.add_metric([name], found.get(name, 0))
     yield spares
     yield GaugeMetricFamily(
         "keepstep_spares_wanted", "Configured number of spares.", snapshot["spares_wanted"]
     )
-    yield GaugeMetricFamily("keepstep_slots_free", "Slots without a worker.", len(snapshot["free_slots"]))
+    yield GaugeMetricFamily(
+        "keepstep_slots_free", "Slots on which a worker could start.", len(snapshot["free_slots"])
+    )
     yield CounterMetricFamily(
         "keepstep_worker_restarts",
         "Workers started because no spare was available, plus restarts of all workers.",

@@ -7,7 +7,7 @@ it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from keepstep.core.checkpoints.types import TrainingProgress
@@ -128,6 +128,22 @@ class StopBackfill:
     fill: int
     run: int
     node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExcludeMachine:
+    """Add a machine to the record of exclusions; answered by `ExclusionsChanged`. `manual` marks a user's drain."""
+
+    machine: str
+    reason: str
+    manual: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LiftExclusion:
+    """Remove a machine from the record of exclusions; answered by `ExclusionsChanged`."""
+
+    machine: str
 
 
 @message("FindLender")
@@ -404,6 +420,8 @@ Action = (
     | Prepare
     | StartBackfill
     | StopBackfill
+    | ExcludeMachine
+    | LiftExclusion
     | FindPreemptible
     | PreemptMachine
     | ReturnMachine

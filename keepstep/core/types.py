@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Literal
 
 from keepstep.core.message import message
@@ -162,3 +162,26 @@ class StatePart:
     bytes: int
     dtypes: Mapping[str, int] = field(default_factory=dict)
     largest: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Exclusion:
+    """A machine that jobs avoid. The fields are stored and shown by name.
+
+    Attributes:
+        node: The scheduler's name of the machine.
+        job: The job that has excluded it.
+        since_s, until_s: The Unix times of its start and of its expiry.
+        manual: Whether a user has drained it.
+        seen_down: Whether the scheduler has had it out of service since.
+        repaired: Whether the scheduler has returned it to service since, so that it is used if no other is free.
+    """
+
+    node: str
+    reason: str
+    job: str
+    since_s: int
+    until_s: int
+    manual: bool = False
+    seen_down: bool = False
+    repaired: bool = False

@@ -210,6 +210,7 @@ class _Job:
             log_line=self.terminal.log_line,
             workers_may_outlive=options.workers_may_outlive,
             policy=options.policy,
+            exclusions_dir=options.exclusions_dir,
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
         )
         self._webhook = self._make_webhook()
@@ -482,6 +483,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         ranks_per_node=options.ranks_per_node,
         replace_unit=options.replace_unit,
         policy=options.policy,
+        exclusions_dir=str(options.exclusions_dir or ""),
         default_restart_budget=options.max_restarts is None,
         expects_init=expects_init,
         is_test=os.environ.get("KEEPSTEP_FAULTS", "[]") not in ("", "[]")

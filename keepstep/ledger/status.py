@@ -9,11 +9,15 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.state.spares import UNAVAILABLE
 from keepstep.core.state.verification import Verification
+from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import LedgerEntry
 
@@ -102,7 +106,7 @@ def _nodes(
     ranks: dict[str, list[int]] = {}
     for row in rank_rows:
         ranks.setdefault(row["node"], []).append(row["rank"])
-    waiting = Counter(row["node"] for row in spares)
+    waiting = Counter(row["node"] for row in spares if row["state"] != UNAVAILABLE)
     return [
         {
             "node": node["node"],
@@ -137,6 +141,15 @@ def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) ->
         "state": state,
         "step": worker["step"],
     }
+
+
+def _stored_exclusions(directory: str | None) -> list[dict[str, Any]]:
+    """Return the exclusions that the job's next run would find. That run also reports unreadable files."""
+    try:
+        exclusions = ExclusionRecord(Path(directory)).read(lambda _: None) if directory else {}
+    except OSError:
+        return []
+    return [asdict(exclusion) for exclusion in exclusions.values()]
 
 
 def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
@@ -208,6 +221,8 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         "fill": [],
         "draining": {},
         "kept_out": [],
+        "exclusions": _stored_exclusions(job.get("exclusions_dir")),
+        "node_requests": [],
         "deputies": [],
         "restarts": None,
         "ledger_lost": None,

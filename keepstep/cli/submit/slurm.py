@@ -127,7 +127,9 @@ def _resolve(
 
 def _submit(submission: Submission, batch: BatchOptions) -> None:
     from keepstep.launcher.slurm.attempt import FOLDER
-    from keepstep.launcher.slurm.supervisor import container_of, run_directory
+    from keepstep.launcher.slurm.exclusions import QueuedExclusions, exclusions_for_queue
+    from keepstep.launcher.slurm.supervisor import container_of, exclusions_directory, run_directory
+    from keepstep.ledger.exclusions import ExclusionRecord
     from keepstep.platforms.slurm import jobs
     from keepstep.platforms.slurm.batch_script import batch_script, job_options
 
@@ -147,17 +149,24 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     _check_writable(
         next(path for path in (run_dir, *run_dir.parents) if path.exists()), "the run directory", "--log-dir"
     )
+    own_excluded = [*filter(None, [batch.value_of("exclude")])]
+    record = ExclusionRecord(exclusions_directory(submission))
+    exclusions = exclusions_for_queue(record, options, own_excluded, lambda text: warn(f"warning: {text}"))
+    if machines := [exclusion.node for exclusion in exclusions]:
+        options.append(f"--exclude={','.join([*own_excluded, *machines])}")
     job = jobs.submit_if_schedulable(text, options)
     run_dir = run_directory(submission, job)
     with contextlib.suppress(OSError):  # only a copy: the job is queued either way
         (run_dir / FOLDER).mkdir(parents=True, exist_ok=True)
         (run_dir / FOLDER / f"{job}.sbatch").touch(mode=0o600)
         (run_dir / FOLDER / f"{job}.sbatch").write_text(text)
+    QueuedExclusions(run_dir, job).remember(machines)
     echo(
         f"Submitted batch job {job}",
         f"  output:  {batch.value_of('output') or f'slurm-{job}.out'}",
         f"  status:  keepstep status --run {shlex.quote(str(run_dir))}",
         f"  cancel:  scancel {job}",
+        *(f"  avoids:  {exclusion.node} ({exclusion.reason})" for exclusion in exclusions),
     )
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.client.queues import ENDED, REQUEUED
 from keepstep.client.views.incident import format_outcome, span
+from keepstep.client.views.node_pool import node_request_lines, restricted_node_lines
 from keepstep.core.origin import (
     ADD_NODE_ADVICE,
     SUBMIT_KUBERNETES,
@@ -17,6 +18,7 @@ from keepstep.core.origin import (
     JobOrigin,
     slurm_resume_advice,
 )
+from keepstep.core.state.spares import UNAVAILABLE
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import labeled_phases
 
@@ -31,6 +33,7 @@ _STATE_STYLES = {
     "hot": "magenta",
     "warm": "yellow",
     "starting": "dim",
+    UNAVAILABLE: "red",
     "finished": "cyan",
 }
 
@@ -240,6 +243,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(status))
+    lines += node_request_lines(status)
     lines += _unreachable_agent_lines(status)
     lines += _backup_lines(status)
     if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
@@ -247,7 +251,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if len(followers := status.get("deputies") or ()) > 1:
         lines.append(f"if the controller fails, one of {', '.join(followers)} will replace it")
     lines += [_migration_line(move) for move in status.get("moves") or ()]
-    lines += [f"node {node} is drained: {why}" for node, why in (status.get("draining") or {}).items()]
+    lines += restricted_node_lines(status)
     stages = Counter(str(job["stage"]) for job in status.get("fill") or ())
     if stages:
         lines.append("backfill jobs: " + ", ".join(f"{count} {stage}" for stage, count in stages.items()))
@@ -260,6 +264,7 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     if (spares := status["spares"]) is not None and not spares["hot"] + spares["warm"]:
         without = "no spares: recovery would have to wait for a new worker to start"
         lines.append(_spares_line(status) if status["spares_wanted"] else without)
+    lines += node_request_lines(status)
     lines += _unreachable_agent_lines(status) + _backup_lines(status)
     if (mirrors := status.get("mirrors")) and mirrors["uncovered_ranks"]:
         lines.append(_mirrors_line(mirrors))
@@ -334,7 +339,7 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
         return ""
     if status["waiting_for"]:
         return f"{status['state']}: waiting for {status['waiting_for']}"
-    spares = sum(row["rank"] is None for row in status["workers"])
+    spares = sum(row["rank"] is None and row.get("state") != UNAVAILABLE for row in status["workers"])
     off = protection_line(status)
     # Until a mode is chosen, steps and spares are unknown.
     if status["generation"] is None and (line := off or starting_line(status)):

@@ -14,7 +14,16 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
-from keepstep.controller.api import backfill, diagnostics, health, migration, net, network, signals
+from keepstep.controller.api import (
+    backfill,
+    diagnostics,
+    health,
+    migration,
+    net,
+    network,
+    node_requests,
+    signals,
+)
 from keepstep.controller.api.asgi import admit
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.api.changes import ChangeQueue
@@ -85,6 +94,7 @@ def build_app(
             *network.routes(controller),
             *net.routes(monitor),
             *migration.routes(changes),
+            *node_requests.routes(controller),
             *signals.routes(controller, changes),
             *health.routes(controller),
             *backfill.routes(changes),

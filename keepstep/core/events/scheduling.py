@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keepstep.core.message import AgentEvent, Event, ResentEvent, message
+from keepstep.core.types import Exclusion
 
 # ---- migration ------------------------------------------------------------------------------------
 
@@ -33,6 +34,14 @@ class UndrainRequested(Event):
     """A drained node may be used again."""
 
     node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExclusionsChanged(Event):
+    """The record of excluded machines holds `current`. The machines in `ended` expired, or another job lifted them."""
+
+    current: tuple[Exclusion, ...]
+    ended: tuple[str, ...] = ()
 
 
 @message("LeaveAnnounced")

@@ -48,6 +48,7 @@ from keepstep.core.job.retries.storage import (
     why_outage_is_fatal,
 )
 from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
+from keepstep.core.job.scheduling.exclusions import last_resort_due_s, use_last_resorts
 from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
 from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
@@ -78,6 +79,7 @@ def advance(state: JobState, now_s: float) -> None:
     if state.lifecycle.over is not None:
         return
     close_outage_if_over(state)
+    use_last_resorts(state, now_s)
     advance_retries(state, now_s)
     advance_checkpoints(state, now_s)
     if state.phase is not JobPhase.OVER:
@@ -172,7 +174,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     deadlines += watch_deadlines(state, now_s) if state.node_health.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
-    deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s)]
+    deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
     due = [
         mark
         for mark in (*deadlines, state.node_health.absent_until_s, broadcast_due_s(state))
@@ -510,6 +512,7 @@ def _refill(state: JobState, now_s: float) -> None:
     config = state.config
     if state.incident is not None or not state.spare_pool.take_due_refill(now_s):
         return
+    _stop_drained_spares(state)
     if config.transparent and not state.members.launch.mode and not state.progress.setup_over:
         return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
     if state.restarts.start_failures >= config.start_failure_limit:
@@ -521,3 +524,11 @@ def _refill(state: JobState, now_s: float) -> None:
     missing = config.world_size + config.spares - state.members.active_count()
     for node, slot in state.healthiest_first(state.free_slots(), now_s)[: max(0, missing)]:
         state.start_worker(node, slot, f"new spare on slot {slot} of {node}")
+
+
+def _stop_drained_spares(state: JobState) -> None:
+    """Kill the spares on drained nodes. They can take no rank, and would keep new ones from being started."""
+    for node in state.moves.draining:
+        for worker in state.members.of_node(node):
+            if worker.stage in (WorkerStage.STARTING, WorkerStage.IDLE):
+                state.kill(worker.number, f"its node {node} is drained")

@@ -25,6 +25,7 @@ from keepstep.core.events import (
     DrillStallCharged,
     Event,
     ExceptionRaised,
+    ExclusionsChanged,
     FailureReported,
     FingerprintTaken,
     HeartbeatLate,
@@ -74,6 +75,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.batching import as_batch
+from keepstep.core.job.broadcast import schedule_broadcast
 from keepstep.core.job.checkpoint_rules import handle_checkpoint_event
 from keepstep.core.job.checkpointing.last_save import stop_requested
 from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
@@ -127,6 +129,7 @@ from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.stalls import ranks_stalled
 from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
+from keepstep.core.job.scheduling.exclusions import exclusions_changed
 from keepstep.core.job.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.job.scheduling.preemption import (
     advance_preemptions,
@@ -232,6 +235,8 @@ class JobMachine:
                 progressed(state, event.generation, event.published, event.steps, now_s)
             case BackupMissed():
                 backup_missed(state, event)
+                if state.node_health.suspected:  # a backup node is replaced before it counts as lost
+                    schedule_broadcast(state, now_s)
             case BackupRegained():
                 backup_regained(state, event)
             case MirrorChanged():
@@ -296,6 +301,8 @@ class JobMachine:
                 self._worker_finished(event, now_s)
             case _ if isinstance(event, Request):
                 handle_request(state, event, now_s)
+            case ExclusionsChanged():
+                exclusions_changed(state, event, now_s)
             case LeaveAnnounced():
                 leave_announced(state, event, now_s)
                 stop_if_all_signalled(state, now_s)
@@ -369,6 +376,8 @@ class JobMachine:
             body["origin"] = config.origin.body()
             if config.checkpoints is not None:
                 body["checkpoint_dir"] = config.checkpoints.directory
+            if config.exclusions_dir:
+                body["exclusions_dir"] = config.exclusions_dir
             if config.min_nodes:
                 body["size_range"] = config.size_range()
             if config.is_test:

@@ -10,13 +10,12 @@ from keepstep.core.events import (
     UndrainRequested,
 )
 from keepstep.core.job.scheduling.backfill import backfill_added, backfill_removed, why_reject_backfill
+from keepstep.core.job.scheduling.exclusions import undrain_requested, why_reject_undrain
 from keepstep.core.job.scheduling.migration import (
     drain_requested,
     migration_requested,
-    undrain_requested,
     why_reject_drain,
     why_reject_migration,
-    why_reject_undrain,
 )
 from keepstep.core.state.job_state import JobState
 
@@ -42,9 +41,11 @@ def handle_request(state: JobState, request: Request, now_s: float) -> None:
         case MigrationRequested():
             migration_requested(state, request, now_s)
         case DrainRequested():
+            if why_reject_drain(state, request.node) is None:
+                state.exclude(request.node, request.reason, manual=True)
             drain_requested(state, request, now_s)
         case UndrainRequested():
-            undrain_requested(state, request, now_s)
+            undrain_requested(state, request.node, now_s)
         case BackfillAdded():
             backfill_added(state, request)
         case BackfillRemoved():

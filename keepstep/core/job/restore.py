@@ -17,6 +17,7 @@ from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.checkpoints import LastSave
+from keepstep.core.state.exclusions import EXCLUSION
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
@@ -168,11 +169,13 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
                 state.moves.leaving.add(str(body["node"]))
             if body["by"] == POLICY:
                 state.moves.by_policy.add(str(body["node"]))
+            if body["by"] == EXCLUSION:
+                state.exclusions.avoided.add(str(body["node"]))
         case "left":
             state.moves.draining.pop(str(body["node"]), None)
             state.moves.leaving.discard(str(body["node"]))
         case "undrain":
-            clear_drain(state, str(body["node"]))
+            clear_drain(state, str(body["node"]), repeats_self_tests=bool(body.get("self_tests")))
         case "move":
             _restore_migration(state, body)
         case "policy":

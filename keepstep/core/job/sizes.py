@@ -20,6 +20,11 @@ def _usable_slots(state: JobState) -> list[int]:
     return list(slots.values())
 
 
+def lacks_slots(state: JobState) -> bool:
+    """Return whether the usable nodes have no room for all ranks."""
+    return sum(_usable_slots(state)) < state.config.world_size
+
+
 def usable_nodes(state: JobState) -> int:
     """Count the nodes with room for a whole node's ranks."""
     return sum(map(state.config.ranks_per_node.__le__, _usable_slots(state)))
@@ -35,11 +40,7 @@ def largest_size(state: JobState) -> int:
 
 def smaller_size(state: JobState) -> int:
     """Return the size to shrink to, or 0 if the job has room for its ranks or may not shrink."""
-    if (
-        not state.config.min_nodes
-        or state.node_health.absent
-        or sum(_usable_slots(state)) >= state.config.world_size
-    ):
+    if not state.config.min_nodes or state.node_health.absent or not lacks_slots(state):
         return 0
     return largest_size(state)
 

@@ -14,6 +14,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeState
+from keepstep.core.state.spares import UNAVAILABLE
 
 
 def job_phase(state: JobState) -> str:
@@ -76,7 +77,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "ranks_playing": members.count_running(rank_workers),
         "spares": [_spare(state, w) for w in others if w.active],
         "ending": [_worker(w, w.number) for w in others if w.stage is WorkerStage.ENDING],
-        "free_slots": [{"node": node, "slot": slot} for node, slot in members.free_slots()],
+        "free_slots": [{"node": node, "slot": slot} for node, slot in state.free_slots()],
         "nodes": [_node(state, facts) for facts in state.nodes.values()],
         "incident": state.incident.body() if state.incident else None,
         "incidents": state.incident_count,
@@ -113,12 +114,17 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
 def _mirrors(state: JobState) -> dict[str, Any]:
     """Return the mirrors' coverage. `reason` is that of the first uncovered rank."""
     mirrors = state.mirrors
-    uncovered = sorted(mirrors.uncovered)
+    reasons = {rank: mirrors.by_rank[rank].reason for rank in mirrors.uncovered}
+    if suspected := state.node_health.suspected:
+        for rank, mirror in mirrors.by_rank.items():
+            if mirror.covered_on in suspected:
+                reasons[rank] = f"{mirror.covered_on} does not respond"
+    uncovered = sorted(reasons)
     return {
         "redundancy": state.config.redundancy,
         "covered": len(mirrors.by_rank) - len(uncovered),
         "uncovered_ranks": uncovered,
-        "reason": mirrors.by_rank[uncovered[0]].reason if uncovered else "",
+        "reason": reasons[uncovered[0]] if uncovered else "",
         "memory_bytes": sum(one.memory_bytes for one in mirrors.by_rank.values() if one.node),
         "step_bytes": sum(one.step_bytes for one in mirrors.by_rank.values() if one.node),
     }
@@ -166,6 +172,8 @@ def _node(state: JobState, facts: NodeState) -> dict[str, Any]:
 def _spare(state: JobState, worker: Worker) -> dict[str, Any]:
     """Describe a spare. Its readiness is left empty until all of its checks have passed."""
     body = _worker(worker, worker.number)
+    if worker.node in state.node_health.suspected or worker.node in state.moves.draining:
+        return {**body, "readiness": UNAVAILABLE}
     return body if passed_all_checks(state, worker) else {**body, "readiness": ""}
 
 

@@ -119,6 +119,8 @@ class PolicyEngine:
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
     shared: SharedSignals = field(default_factory=SharedSignals)
     widespread: Symptom | None = None  # of the signal that was judged last, if most nodes share it
+    # By node, the kind and device of each signal with which its scheduler currently warns.
+    scheduler_warnings: dict[str, set[tuple[str, str]]] = field(default_factory=dict)
     ranks_per_node: int = 0  # the most seen so far
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:

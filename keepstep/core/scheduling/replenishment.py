@@ -5,11 +5,14 @@ The job aims for as many usable slots as it started with. Lost and drained nodes
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from keepstep.core.types import Exclusion
 
 SETTLE_S = 3.0  # an agent that is restarted on its node needs no replacement
 JOIN_TIMEOUT_S = 300.0
+HEALTHY_NODE_WAIT_S = 30.0  # then a repaired machine is better than none
 FIRST_RETRY_S, MAX_RETRY_S = 30.0, 600.0
 
 
@@ -32,10 +35,26 @@ class NodeRequest:
 
     Attributes:
         node: The name under which the granted node joins; "" while the request is queued.
+        waits_for: The scheduler's reason why it is queued.
     """
 
     id: str
     node: str = ""
+    waits_for: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineState:
+    """What the scheduler knows of a machine. `boot_s` is the Unix time of its last boot, or 0."""
+
+    in_service: bool
+    boot_s: int = 0
+
+
+def with_repair_progress(exclusion: Exclusion, machine: MachineState) -> Exclusion:
+    """Return the exclusion as the machine's state changes it. A reboot shows an outage that nobody has watched."""
+    seen_down = exclusion.seen_down or not machine.in_service or machine.boot_s > exclusion.since_s
+    return replace(exclusion, seen_down=seen_down, repaired=seen_down and machine.in_service)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,6 +82,22 @@ class Replenisher:
         self._short_since_s: float | None = None
         self._retry_s = 0.0
         self._delay_s = FIRST_RETRY_S
+        self._lacking_since_s: float | None = None  # unlike `_short_since_s`, this ignores queued requests
+
+    @property
+    def lacks_nodes(self) -> bool:
+        """Whether the last step found a missing node that the scheduler has not granted."""
+        return self._lacking_since_s is not None
+
+    def machines_to_avoid(self, exclusions: Iterable[Exclusion], now_s: float) -> set[str]:
+        """Return the excluded machines that a request must not get."""
+        since_s = self._lacking_since_s
+        has_waited = since_s is not None and now_s >= since_s + HEALTHY_NODE_WAIT_S
+        return {exclusion.node for exclusion in exclusions if not (exclusion.repaired and has_waited)}
+
+    def retry_at_once(self) -> None:
+        """End the delay after a request that the scheduler has rejected, because the next one differs."""
+        self._retry_s = 0.0
 
     def step(
         self, members: Mapping[str, JoinedNode], requests: Sequence[NodeRequest], now_s: float
@@ -79,6 +114,11 @@ class Replenisher:
         joining += sum(request.node not in members for request in kept)
         usable = sum(member.usable_slots for member in members.values() if not member.lost)
         missing = (len(self._allocated) - joining) * self._slots - usable
+        queued = sum(not request.node for request in kept)
+        if missing + queued * self._slots <= 0:
+            self._lacking_since_s = None
+        elif self._lacking_since_s is None:
+            self._lacking_since_s = now_s
         if missing > 0:
             return actions + self._request(missing, len(kept), now_s)
         self._short_since_s = None

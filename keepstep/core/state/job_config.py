@@ -59,6 +59,7 @@ class JobConfig:
         nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.
         origin: How the job was started.
         add_node_advice: How this job gets another node, as a clause for messages.
+        exclusions_dir: The record of excluded machines; empty if the job keeps none.
         redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
         policy: The health policy.
         checkpoints: None if the job saves no checkpoints.
@@ -115,6 +116,7 @@ class JobConfig:
     nodes_are_replaced: bool = False
     origin: JobOrigin = field(default_factory=JobOrigin)
     add_node_advice: str = ADD_NODE_ADVICE
+    exclusions_dir: str = ""
     redundancy: str = WORKER_DEFAULTS.redundancy
     policy: Policy = field(default_factory=Policy)
     checkpoints: CheckpointSpec | None = None

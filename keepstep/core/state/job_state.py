@@ -15,7 +15,9 @@ from keepstep.core.actions import (
     Action,
     Announce,
     EndJob,
+    ExcludeMachine,
     KillWorker,
+    LiftExclusion,
     Log,
     Persist,
     RecordProgress,
@@ -30,6 +32,7 @@ from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, St
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
+from keepstep.core.state.exclusions import Exclusions, machine_of
 from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
@@ -177,6 +180,7 @@ class JobState:
     # Scheduling
     spare_pool: SparePool = field(default_factory=SparePool)
     moves: Migrations = field(default_factory=Migrations)
+    exclusions: Exclusions = field(default_factory=Exclusions)
     node_groups: NodeGroups = field(default_factory=NodeGroups)
     fill: BackfillQueue = field(default_factory=BackfillQueue)  # backfill jobs
     preemptions: Preemptions = field(default_factory=Preemptions)
@@ -338,6 +342,13 @@ class JobState:
         (self.node_health.suspected.add if node.suspect else self.node_health.suspected.discard)(node.name)
         self.peer_directory.changed(node)
 
+    def machine_of(self, node: str) -> str:
+        """Return the scheduler's name of a node."""
+        for preemption in self.preemptions.all.values():
+            if preemption.node == node and preemption.machine:
+                return preemption.machine
+        return machine_of(node)
+
     def has_workers(self, node: str) -> bool:
         return bool(self.members.of_node(node))
 
@@ -425,6 +436,16 @@ class JobState:
         """Use slots again that the policy has quarantined."""
         self.members.quarantined.difference_update(places)
         self.policy_quarantined.difference_update(places)
+
+    def exclude(self, node: str, reason: str, *, manual: bool = False) -> None:
+        """Have later runs and other jobs avoid a node's machine. Injected faults say nothing about it."""
+        config = self.config
+        if config.exclusions_dir and not config.observe and (manual or not config.is_test):
+            self.actions.append(ExcludeMachine(machine=self.machine_of(node), reason=reason, manual=manual))
+
+    def lift_exclusion(self, node: str) -> None:
+        if self.config.exclusions_dir:
+            self.actions.append(LiftExclusion(machine=self.machine_of(node)))
 
     def stop_waiting(self) -> None:
         self.waiting = None

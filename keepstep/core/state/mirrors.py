@@ -43,6 +43,8 @@ class Mirrors:
         unneeded: Ranks whose mirrors are dropped when the open incident closes.
         ranks_seen, nodes_seen, several_nodes: The workers and the usable nodes at the last check.
         retry_s: When the ranks in `unreachable_s` are next checked.
+        refusals_expire_s: When the nodes that have refused the missing mirrors are asked again.
+        refusal_rounds: How often they have been asked again since all ranks last had a mirror.
         summarized: Whether memory and traffic have been logged.
         logged_step_bytes: The traffic per rank that this controller has last logged.
         logged_delay_percent: The delay of steps that it has last logged.
@@ -63,6 +65,8 @@ class Mirrors:
     nodes_seen: object = None
     several_nodes: bool = False
     retry_s: float = 0.0
+    refusals_expire_s: float | None = None
+    refusal_rounds: int = 0
     summarized: bool = False
     logged_step_bytes: int = 0
     logged_delay_percent: int = 0

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+UNAVAILABLE = (
+    "unavailable"  # in the status, the readiness of a spare whose node is drained or does not respond
+)
+
 
 @dataclass(slots=True, kw_only=True)
 class SpareTest:

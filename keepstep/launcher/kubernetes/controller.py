@@ -11,6 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_JOB_FAILED, EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.head import STATUS_SLEEP_FACTOR, launch
+from keepstep.ledger.exclusions import DEFAULT_DIRECTORY
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.status import past_status
 from keepstep.ledger.store import LedgerReader, StoredEntries
@@ -56,6 +58,8 @@ def run_controller_pod(
         if not started:
             _wait_until_startable(api, name, run_dir, warn)
         options = resolve()
+        if options.exclusions_dir is None:  # beside the run directory, which a resume starts anew
+            options = replace(options, exclusions_dir=run_dir.path.absolute().parent / DEFAULT_DIRECTORY.name)
         end = _recorded_end(run_dir)  # an earlier pod may have been lost before it could exit
         if end is None or _was_preempted(end, options):
             if end is not None:
@@ -182,6 +186,7 @@ class PodSupervisor:
             began_s = time.thread_time()
             unusable = node_pods.unusable_pods(controller.status(0))
             pause_s = STATUS_SLEEP_FACTOR * (time.thread_time() - began_s)
+            problem = f"the limit of {limit} added pods is reached" if unusable > limit else ""
             if unusable > handled:
                 count = self._pods + min(unusable, limit)
                 try:
@@ -196,4 +201,6 @@ class PodSupervisor:
                     if str(error) != last_error:
                         terminal.log_line(f"cannot add a node pod: {error}", "warning")
                     last_error, pause_s = str(error), max(pause_s, RETRY_S)
+                    problem = last_error
+            controller.node_requests = [{"id": "", "state": "rejected", "detail": problem}] if problem else []
             await tick(POLL_S, pause_s)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from keepstep.errors import UsageError
@@ -27,6 +27,8 @@ class SlurmAttempt:
         failover_s: The time within which a lost controller is replaced; 0 if it is not.
         save_s: The time limit of a save and the stop that follows it.
         relays_node_state: Whether each node's task runs the `slurm` health source for its agent.
+        exclusions_dir: The record of excluded machines.
+        sbatch_options: The job's options, to check that it can start without those machines.
     """
 
     job: str
@@ -43,6 +45,8 @@ class SlurmAttempt:
     labels: dict[str, str]
     container: SlurmContainer | None = None
     relays_node_state: bool = False
+    exclusions_dir: str = ""
+    sbatch_options: list[str] = field(default_factory=list)
 
     @property
     def run(self) -> RunDirectory:

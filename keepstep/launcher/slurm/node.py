@@ -18,6 +18,7 @@ from pathlib import Path
 
 from keepstep.client.job import request
 from keepstep.core.events import SIGNAL_TEXT_FIELDS
+from keepstep.core.state.exclusions import REPLACEMENT_INFIX
 from keepstep.core.state.nodes import NODE_RANK_LABEL
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_USAGE
@@ -39,7 +40,7 @@ _MAX_NAME = 64
 
 def agent_name(node: str, replacement_job: str = "") -> str:
     """Return the name under which a Slurm node joins. A node that comes back as a replacement gets a new one."""
-    suffix = f"-job{replacement_job}" if replacement_job else ""
+    suffix = f"{REPLACEMENT_INFIX}{replacement_job}" if replacement_job else ""
     return node[len(suffix) - _MAX_NAME :] + suffix
 
 

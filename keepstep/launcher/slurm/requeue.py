@@ -11,6 +11,7 @@ from keepstep.client.job import request
 from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
 from keepstep.errors import KeepstepError
 from keepstep.launcher.slurm.attempt import SlurmAttempt
+from keepstep.launcher.slurm.exclusions import RequeueExclusions
 from keepstep.ledger.checkpoints import ListedCheckpoint, list_checkpoints
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
@@ -55,6 +56,7 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
     with contextlib.suppress(OSError):  # a full disk must not keep the job out of the queue
         if counted:
             attempt.record_requeue(name)
+    exclusions = RequeueExclusions(attempt, lambda text: log_line(text, "warning"))
     until_s = time.monotonic() + TIMEOUT_S
     while True:
         try:
@@ -63,6 +65,7 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
             if record and record.restarts == attempt.restarts and (record.is_active or record.script_killed):
                 log_line(f"{reason}: requeuing {subject} {saved}", "warning")
                 jobs.requeue(attempt.job)
+                exclusions.apply()
         except SchedulerError as error:
             if "pending execution" in error.stderr:  # another node was faster
                 return True

@@ -33,13 +33,14 @@ from keepstep.launcher.slurm.attempt import SlurmAttempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
 from keepstep.launcher.slurm.requeue import LogLine, checkpoint_to_resume, request_stop, requeue
+from keepstep.ledger.exclusions import DEFAULT_DIRECTORY
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, of_batch_job
 from keepstep.platforms.slurm import jobs
 from keepstep.platforms.slurm.allocation import node_address, node_names
-from keepstep.platforms.slurm.batch_script import BatchOptions
+from keepstep.platforms.slurm.batch_script import BatchOptions, job_options
 from keepstep.platforms.slurm.container import SlurmContainer, srun_command
 
 STATUS_INTERVAL_S = 2.0
@@ -68,12 +69,23 @@ def run_directory(submission: Submission, job: str) -> Path:
     return (chosen or DEFAULT_PARENT / f"{submission.name}-{job}").absolute()
 
 
+def exclusions_directory(submission: Submission) -> Path:
+    """Return the record of excluded machines. By default, the jobs of one working directory share it."""
+    chosen: Path | None = settings_of(submission)["exclusions_dir"]
+    return (chosen or DEFAULT_DIRECTORY).absolute()
+
+
 def container_of(submission: Submission, batch: BatchOptions, job: str) -> SlurmContainer | None:
     """Return the job's container, with the directories and files that its settings name. Raises UsageError."""
     if batch.container is None:
         return None
     settings = settings_of(submission)
-    folders = [Path.cwd(), run_directory(submission, job), settings["checkpoint_dir"]]
+    folders = [
+        Path.cwd(),
+        run_directory(submission, job),
+        settings["checkpoint_dir"],
+        settings["exclusions_dir"],
+    ]
     named = (settings["file"].path, *settings.values())
     files = [path for path in named if isinstance(path, Path) and path.exists()]
     return batch.container.sharing([*filter(None, folders), *files])
@@ -121,6 +133,8 @@ class _Supervisor:
             labels=dict(settings["labels"]),
             container=container_of(submission, batch, job),
             relays_node_state=bool(batch.container and {"auto", "slurm"} & {*settings["sources"]}),
+            exclusions_dir=str(exclusions_directory(submission)),
+            sbatch_options=job_options(submission, batch),
         )
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
@@ -174,6 +188,9 @@ class _Supervisor:
                 raise UsageError(
                     f"cannot create --checkpoint-dir {attempt.checkpoint_dir} on the host: {error.strerror}"
                 ) from None
+        if attempt.container:  # it is mounted, so it must exist. The controller reports any problem.
+            with contextlib.suppress(OSError):
+                os.makedirs(attempt.exclusions_dir, exist_ok=True)
         for name in (TOKEN_VARIABLE, FILE_VARIABLE):
             os.environ.pop(name, None)
 
@@ -188,6 +205,7 @@ class _Supervisor:
                 f"--bind={host}:0",
             ),
             *(f"--log-dir={attempt.run_dir}", f"--token-file={attempt.token_file}"),
+            f"--exclusions-dir={attempt.exclusions_dir}",
             *([f"--checkpoint-dir={attempt.checkpoint_dir}"] if attempt.checkpoint_dir else []),
             *("--", submission.script, *submission.args),
         ]

@@ -58,15 +58,12 @@ class SlurmSource:
         output = self._query()
         if (found := _STATE.search(output)) is None:
             raise ValueError(f"{COMMAND} reported no state for {self._node}")
-        # For example "IDLE+DRAIN" or "DOWN*": a state, flags, and a suffix such as * for an unresponsive
-        # node.
-        states = {word.rstrip("*~#!%$@^-") for word in found[1].split("+")}
         reason = _reason(output)
         yield SignalSeen(
             node=self._place.node,
             source=self.name,
             kind="state",
-            severity="warn" if states & UNAVAILABLE_STATES else "info",
+            severity="info" if is_in_service(found[1]) else "warn",
             device=self._node[:64],
             detail=one_line(f"{found[1]}: {reason}" if reason else found[1]),
         )
@@ -87,6 +84,11 @@ class SlurmSource:
             words = (done.stderr.decode("utf-8", "replace").strip() or out).splitlines()
             raise OSError(words[-1][:200] if words else f"{COMMAND} failed with {done.returncode}")
         return out
+
+
+def is_in_service(state: str) -> bool:
+    """Interpret a state such as "IDLE+DRAIN" or "DOWN*", which has flags and a suffix for an unresponsive node."""
+    return UNAVAILABLE_STATES.isdisjoint(word.rstrip("*~#!%$@^-") for word in state.split("+"))
 
 
 def _reason(output: str) -> str | None:

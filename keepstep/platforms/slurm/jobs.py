@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from keepstep.inputs.messages import quoted
@@ -13,7 +13,7 @@ from keepstep.platforms.slurm.allocation import node_names
 
 QUERY_TIMEOUT_S = 15.0
 # A user's default filters would hide jobs, and an allocation's variables would constrain a job submitted from it.
-_FOREIGN = ("SQUEUE_", "SCANCEL_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
+_FOREIGN = ("SQUEUE_", "SCANCEL_", "SINFO_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
 _NEEDED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
 _RECORD = "State:|,Reason:|,RestartCnt:|,NodeList:|,exit_code:|,PreemptTime:"
 # Reasons for waiting that no other job's end will remove.
@@ -21,6 +21,8 @@ _NEVER_STARTS = re.compile(
     r"Partition(TimeLimit|NodeLimit|Config)|BadConstraints|PerJob|NotAllowed|Invalid(QOS|Acc)"
 )
 _SIGKILL_STATUS = ("9", "0:9")  # squeue prints a wait status, or CODE:SIGNAL in later releases
+
+Warn = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,10 +53,19 @@ class JobRecord:
         return self.state in ("COMPLETING", "FAILED") and self.script_killed
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedJob:
+    """An unfinished job. While it waits for `reason`, its `node` is empty."""
+
+    id: str
+    node: str
+    reason: str
+
+
 def submit(script: str, options: Sequence[str]) -> str:
     """Submit a batch script and return the job id. Unlike #SBATCH lines, `options` override SBATCH_ variables."""
     try:
-        answer = _call("sbatch", "--parsable", *options, stdin=script)
+        answer = call_slurm("sbatch", "--parsable", *options, stdin=script)
     except SchedulerError as error:
         if error.timed_out or "timed out" in error.stderr:
             raise SchedulerError(f"{error}. The job may have been queued: see squeue --me") from None
@@ -64,9 +75,14 @@ def submit(script: str, options: Sequence[str]) -> str:
     return found[1]
 
 
+def check_schedulable(options: Sequence[str], script: str = "#!/bin/sh\n") -> None:
+    """Check that the nodes which are in service could run such a job. The partition's limits are not checked."""
+    call_slurm("sbatch", "--test-only", *options, stdin=script)
+
+
 def submit_if_schedulable(script: str, options: Sequence[str]) -> str:
     """Like `submit`, but leave no job that can never start. By default, Slurm keeps those in the queue."""
-    _call("sbatch", "--test-only", *options, stdin=script)  # does not check the partition's limits
+    check_schedulable(options, script)
     job = submit(script, options)
     if os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS"):
         return job  # on this cluster, the id may be another job's
@@ -108,36 +124,53 @@ def describe(job: str) -> JobRecord | None:
     )
 
 
-def named(name: str) -> dict[str, str]:
-    """Return this user's unfinished jobs with this name, oldest first: the node of each id, or "" if it waits."""
-    lines = _squeue("--user", str(os.getuid()), "--name", name, "--sort", "i", "--format", "%i|%T|%N")
-    rows = (line.split("|") for line in lines.splitlines() if line.count("|") == 2)
-    return {job: node if state != "CONFIGURING" else "" for job, state, node in rows if state != "COMPLETING"}
+def named(name: str) -> list[ListedJob]:
+    """Return this user's unfinished jobs with this name, oldest first."""
+    lines = _squeue("--user", str(os.getuid()), "--name", name, "--sort", "i", "--format", "%i|%T|%N|%r")
+    rows = (line.split("|", 3) for line in lines.splitlines() if line.count("|") >= 3)
+    return [
+        ListedJob(id=job, node="" if state == "CONFIGURING" else node, reason=reason.removeprefix("None"))
+        for job, state, node, reason in rows
+        if state != "COMPLETING"
+    ]
+
+
+def excluded_nodes(job: str) -> list[str]:
+    """Return the nodes that a job must not get."""
+    hostlist = _squeue("--jobs", job, "--states", "all", "--format", "%x")
+    return list(node_names(hostlist)) if hostlist not in ("", "(null)") else []
+
+
+def set_excluded_nodes(job: str, names: Sequence[str]) -> None:
+    """Replace the nodes that a job must not get. Its owner may do that while it is queued."""
+    call_slurm("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(names)}")
 
 
 def requeue(job: str) -> None:
-    _call("scontrol", "requeue", job)
+    call_slurm("scontrol", "requeue", job)
 
 
 def cancel(job: str) -> None:
-    _call("scancel", "--quiet", job)
+    call_slurm("scancel", "--quiet", job)
 
 
 def cancel_named(name: str, *, only_waiting: bool = False) -> None:
     """Cancel this user's jobs with this name."""
     state = ("--state", "PENDING") if only_waiting else ()
-    _call("scancel", "--quiet", "--user", str(os.getuid()), "--name", name, *state)
+    call_slurm("scancel", "--quiet", "--user", str(os.getuid()), "--name", name, *state)
 
 
 def _squeue(*arguments: str) -> str:
-    return _call("squeue", "--all", "--noheader", *arguments)
+    return call_slurm("squeue", "--all", "--noheader", *arguments)
 
 
-def _call(*command: str, stdin: str = "") -> str:
+def call_slurm(*command: str, stdin: str = "") -> str:
+    """Run a command without the caller's filters and formats, and return its output. Times are Unix times."""
     environ = {
         name: value for name, value in os.environ.items() if name in _NEEDED or not name.startswith(_FOREIGN)
     }
     if command[0] == "sbatch":  # a site's submission filter can be slow
         environ |= {name: os.environ[name] for name in ("SLURM_CLUSTERS",) if name in os.environ}
         return call_scheduler(command, stdin=stdin, environ=environ)
+    environ["SLURM_TIME_FORMAT"] = "%s"
     return call_scheduler(command, environ=environ, timeout_s=QUERY_TIMEOUT_S)

@@ -196,3 +196,22 @@ def power_off(lab: Slurm, node: str) -> None:
 def mark_down(lab: Slurm, node: str) -> None:
     """Do what slurmctld does after SlurmdTimeout."""
     lab.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=not responding")
+
+
+def repair(lab: Slurm, node: str) -> None:
+    """Boot a node that is powered off and down. Slurm then returns it to service."""
+    lab.daemons[node].wait()
+    lab.daemons[node] = subprocess.Popen(
+        ["slurmd", "-D", "-b", "-N", node],
+        env=lab.environment,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+
+    def resume() -> bool:
+        command = ["scontrol", "update", f"NodeName={node}", "State=RESUME"]
+        subprocess.run(command, env=lab.environment, capture_output=True, timeout=20, check=False)
+        return lab.run("sinfo", "-h", "-p", "train", "-n", node, "-o", "%t") in ("idle", "alloc")
+
+    wait_until(resume, WAIT_S, f"{node} to return to service", poll_s=1.0)

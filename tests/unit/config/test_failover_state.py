@@ -48,6 +48,7 @@ def options_of(folder: Path) -> RunOptions:
         "replace_unit": "node",
         "mode": "observe",
         "spare_timeout": "7",
+        "exclusions_dir": "excluded",
         "spare_check": "8",
         "spare_memory": "9GiB",
         "fill_grace": "10",
@@ -158,4 +159,5 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "open_metrics": "yes", "webhook": "https://example.org/hook",
         "no_transparent": "yes", "require_protection": "yes", "drill_interval": "960.0",
         "net_monitor": "yes", "net_window": "3.0", "redundancy": "off", "dashboard": "off",
+        "exclusions_dir": str(tmp_path / "excluded"),
     }  # fmt: skip

@@ -8,6 +8,7 @@ from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
 from keepstep.core.job.failures.worker_loss import process_lost
 from keepstep.core.job.protection.mirrors import reconcile_mirrors
 from keepstep.core.job.scheduling.backfill import reconcile_backfill
+from keepstep.core.job.scheduling.exclusions import avoid_if_excluded
 from keepstep.core.job.scheduling.migration import end_leave_drain, restart_migrations
 from keepstep.core.job.scheduling.preemption import preempted_node_joined, preempted_node_lost
 from keepstep.core.job.waiting import refill_later
@@ -21,6 +22,7 @@ from keepstep.core.state.recovery import FailureReport
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     state.members.offer(event.node, event.slots)
     reconcile_mirrors(state, event, now_s)
+    is_new = event.node not in state.nodes or state.nodes[event.node].link is AgentConnectionState.LOST
     _register_node(state, event)
     state.node_health.absent.discard(event.node)
     known = state.members.workers
@@ -44,6 +46,8 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
         process_lost(state, worker, status, text, now_s, "death")
     preempted_node_joined(state, event.node, now_s)
     end_leave_drain(state, event.node)  # if it is still shutting down, it announces that again
+    if is_new and not event.workers:
+        avoid_if_excluded(state, event.node, now_s)
     reconcile_backfill(state, event.node, event.fills)
     _resend_commands(state, event.node)
     update_joined_agent(state, event.node, now_s)
@@ -99,6 +103,7 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
         state.resize.node_joined()
+        state.restarts.forget_start_failures()  # they may have been due to another machine
     if known and link is not AgentConnectionState.CONNECTED and event.node not in state.node_health.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)

@@ -5,11 +5,12 @@ Two independent signs are required. Any of these pairs is enough:
 - Its agent disconnected, and ranks on other nodes report failed collectives that nothing else explains.
 - Its agent is silent or disconnected, and no other node can reach its machine. A probe is a TCP connect,
   which the kernel accepts even if the agent is starved or stopped.
-- Its agent stays silent or disconnected for `agent_wait_s`, and no step is published in that time.
+- Its agent stays silent or disconnected for `agent_wait_s`, and its ranks publish no step in that time.
 
-A node is not declared lost while steps are being published, because every step needs all ranks. Failure
-reports do not count against a node that holds the last copy of a shard: they may only mean that its agent, which
-can host the store, is restarting. A silent node gets a few seconds to return, unless it can be replaced at once.
+A node with ranks is not declared lost while steps are being published, because every step needs all ranks.
+Steps say nothing about a node without ranks. Failure reports do not count against a node that holds the last copy
+of a shard: they may only mean that its agent, which can host the store, is restarting. A silent node gets a few
+seconds to return, unless it can be replaced at once.
 A frozen node that holds the last copy of a shard gets `spare_timeout_s`, unless the job has a checkpoint.
 """
 
@@ -206,7 +207,7 @@ def _update_suspect(state: JobState, node: NodeState, now_s: float) -> None:
     if node.since_s == UNDATED:  # restored from the ledger: allow its agent time to rejoin
         node.since_s, node.asked_s = now_s + RETURN_GRACE_S, now_s + RETURN_GRACE_S - PROBE_INTERVAL_S
         node.published_then = node.published_seen = state.progress.published
-    if state.progress.published > node.published_seen:
+    if state.progress.published > node.published_seen and state.has_members(node.name):
         node.published_seen = state.progress.published
         if state.progress.published >= node.published_then + PROGRESS_EVIDENCE_STEPS:
             node.progress_s = now_s
@@ -242,6 +243,8 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
     node.reachable = bool(outcomes - {SILENT})
     # The kernel accepts probes even if no process can run, for example on a hung disk or while swapping.
     if outcomes and now_s >= _wait_until_s(state, node):
+        if not state.has_members(node.name):
+            return f"its agent sent no heartbeat for {config.agent_wait_s:g} s"
         if is_dispensable(state, node) or _can_roll_back_without(state, node, now_s):
             return f"its agent sent no heartbeat and no step completed for {config.agent_wait_s:g} s"
         if REACHED in outcomes and not node.frozen and _holds_all_progress(state, node):
@@ -283,7 +286,7 @@ def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:
     if any(other is not node and _fell_silent_with(other, node) for other in state.nodes.values()):
         return True
     if not state.has_members(node.name):
-        return False
+        return True  # nothing waits for it, and its spares would have to start again
     lacks_backup = any(
         worker.number in state.protection.missing_backups for worker in state.members.of_node(node.name)
     )

@@ -9,15 +9,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen, UndrainRequested
+from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.protection.copies import survives_without_workers
 from keepstep.core.job.protection.placement import vacancies
 from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.scheduling.migration import (
     drain_requested,
+    end_drain,
     migration_requested,
-    undrain_requested,
     why_reject_drain,
     why_reject_migration,
 )
@@ -78,6 +78,8 @@ def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: fl
 
 def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     engine = state.policy
+    if event.source in SCHEDULERS:
+        _follow_scheduler(state, event, now_s)
     decision = engine.judge(event, _affected_ranks(state, event), now_s)
     if engine.widespread is not None:
         _undo_drains(state, engine.widespread, now_s)
@@ -114,7 +116,12 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     insert_bounded(engine.verdicts, (event.node, event.slot), body)
     _log_decision(state, decision, dry)
     lift_quarantine(state, [(node, slot) for node, slot in exonerated if slot is not None])
+    for node, _ in exonerated:
+        _lift_own_exclusion(state, node)
     if not dry and not refused:
+        # A scheduler keeps the nodes that it drains out of service itself.
+        if (out != "none" or decision.action is PolicyAction.DRAIN) and event.source not in SCHEDULERS:
+            state.exclude(event.node, decision.reason)
         if out != "none":
             _quarantine(state, _slots(state, (event.node, event.slot), out, slots))
             _kill_quarantined_spares(state, now_s)
@@ -146,7 +153,33 @@ def _undo_drains(state: JobState, symptom: Symptom, now_s: float) -> None:
         if targets and all(target is not None and workers[target].node not in affected for target in targets):
             continue
         engine.cancel_drain(symptom[0], node)
-        undrain_requested(state, UndrainRequested(node=node), now_s)
+        end_drain(state, node, now_s)
+        _lift_own_exclusion(state, node)
+
+
+def _follow_scheduler(state: JobState, event: SignalSeen, now_s: float) -> None:
+    """Use a node again when the scheduler returns it to service, unless it was also drained for another reason."""
+    engine, node = state.policy, event.node
+    warnings = engine.scheduler_warnings.setdefault(node, set())
+    subject = (event.kind, event.device)
+    if event.severity != "info":
+        warnings.add(subject)
+        return
+    was_last = warnings == {subject}
+    warnings.discard(subject)
+    symptoms = engine.shared.handled_s.get(node, {})
+    if was_last and node in state.moves.by_policy and {source for _, source, _ in symptoms} == {event.source}:
+        for rule, _, _ in symptoms:
+            engine.cancel_drain(rule, node)
+        end_drain(state, node, now_s)
+
+
+def _lift_own_exclusion(state: JobState, node: str) -> None:
+    """Withdraw this job's exclusion of a node that has turned out not to be the cause, if it has no other fault."""
+    exclusion = state.exclusions.by_machine.get(state.machine_of(node))
+    is_restricted = node in state.moves.draining or any(name == node for name, _ in state.members.quarantined)
+    if not is_restricted and (exclusion is None or exclusion.job == state.config.job):
+        state.lift_exclusion(node)
 
 
 def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:

@@ -159,8 +159,8 @@ def _spare_lost(
         state.members.launch.script_ended_without_init()
     if runs_unprotected(state) or (state.transparent and worker.number in state.members.launch.ranks):
         return  # see `first_start.supervise`
-    if state.config.min_nodes and worker.node not in state.members.slots:
-        pass  # the job shrinks if it needed that node
+    if worker.node not in state.members.slots:
+        pass  # its node is lost, which says nothing about whether workers can start
     elif before is WorkerStage.STARTING:
         state.restarts.count_start_failure()
         code = exit_code_of(status)

@@ -40,8 +40,21 @@ def _any_backup_is_missing(state: JobState) -> bool:
 
 
 def ranks_without_backup(state: JobState) -> list[int]:
-    """Return the ranks whose newest state records no backup node has acknowledged."""
-    newest = state.newest
-    if newest is None or not state.protection.missing_backups:
+    """Return the ranks whose newest state records no responding backup node has acknowledged."""
+    missing = set(state.protection.missing_backups)
+    for node in _nodes_with_suspect_backups(state):
+        missing.update(worker.number for worker in state.members.of_node(node))
+    if state.newest is None or not missing:
         return []
-    return [rank for rank, worker in enumerate(newest.ranks) if worker in state.protection.missing_backups]
+    return [rank for rank, worker in enumerate(state.newest.ranks) if worker in missing]
+
+
+def _nodes_with_suspect_backups(state: JobState) -> list[str]:
+    """Return the nodes none of whose backup nodes responds. Their ranks notice that only at the next step."""
+    suspected = state.node_health.suspected
+    second = state.protection.second_backup_nodes
+    return [
+        node
+        for node, first in state.protection.backup_nodes.items()
+        if first in suspected and second.get(node, first) in suspected
+    ]

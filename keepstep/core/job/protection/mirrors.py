@@ -22,6 +22,7 @@ from keepstep.core.state.nodes import UNDATED, AgentConnectionState
 from keepstep.core.text import name_ranks, size
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
+REFUSAL_EXPIRY_S = 300.0  # doubles each time, because most nodes that lack the memory always will
 UNREACHABLE_S = 10.0  # how long a worker retries a connected node before it gets another
 WARNING_INTERVAL_S = 60.0  # a slow mirror may lose and regain coverage every few steps
 GATHER_S = 0.05  # failures are handled together, because thousands of ranks may report the same one
@@ -48,6 +49,7 @@ def update_mirrors(state: JobState, now_s: float) -> None:
         return
     before = mirrors.assigned()
     _notice_nodes(state, now_s)
+    _expire_refusals(state, now_s)
     # Until a planned switch, the sources still write the mirrors.
     if mirrors.ranks_seen is not newest.ranks and not (state.moves.pending and mirrors.ranks_seen):
         moved = (
@@ -179,6 +181,23 @@ def _notice_nodes(state: JobState, now_s: float) -> None:
     if (several := len(usable) > 1) != mirrors.several_nodes:
         mirrors.several_nodes = several
         mirrors.review.update(range(state.config.world_size))
+
+
+def _expire_refusals(state: JobState, now_s: float) -> None:
+    """Ask for the mirrors again that no node would hold. Its memory may have been short only for a while."""
+    mirrors = state.mirrors
+    if len(mirrors.assigned()) == len(mirrors.by_rank):
+        mirrors.refusals_expire_s = None
+        if not mirrors.uncovered:
+            mirrors.refusal_rounds = 0
+    elif mirrors.refusals_expire_s is None:
+        mirrors.refusals_expire_s = now_s + REFUSAL_EXPIRY_S * 2**mirrors.refusal_rounds
+    elif now_s >= mirrors.refusals_expire_s and state.incident is None:
+        mirrors.refusals_expire_s = None
+        mirrors.refusal_rounds += 1
+        for rank in [rank for rank, mirror in mirrors.by_rank.items() if not mirror.node]:
+            mirrors.put(rank, replace(mirrors.by_rank[rank], refused_by=()))
+            mirrors.review.add(rank)
 
 
 def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:

@@ -19,7 +19,6 @@ from keepstep.core.events import (
     MigrationSourceReady,
     MigrationSourceStopped,
     MigrationTargetReady,
-    UndrainRequested,
 )
 from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.job.protection.placement import group_of, store_node, target_for, vacancies
@@ -91,20 +90,16 @@ def why_reject_drain(state: JobState, node: str) -> str | None:
     return None
 
 
-def why_reject_undrain(state: JobState, node: str) -> str | None:
-    """Return why an undrain would be rejected, or None."""
-    restricted = node in state.moves.draining or policy_quarantined_on(state, node)
-    return None if restricted else f"node {node} is not being drained"
+def clear_drain(state: JobState, node: str, *, repeats_self_tests: bool = False) -> None:
+    """Make a node and its slots available again.
 
-
-def policy_quarantined_on(state: JobState, node: str) -> set[tuple[str, int]]:
-    """Return the node's slots that the policy has quarantined."""
-    return {place for place in state.policy_quarantined if place[0] == node}
-
-
-def clear_drain(state: JobState, node: str) -> None:
-    """Make a node and its slots available again. Slots that failed their self-tests stay quarantined."""
-    quarantined = policy_quarantined_on(state, node)
+    Args:
+        repeats_self_tests: Whether that includes the slots that have failed their self-tests. One more failure
+            quarantines such a slot again.
+    """
+    candidates = state.members.quarantined if repeats_self_tests else state.policy_quarantined
+    quarantined = [place for place in candidates if place[0] == node]
+    state.exclusions.drain_ended(node)
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
     state.moves.by_policy.discard(node)
@@ -140,6 +135,8 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
     ranks = ranks_on(state, event.node)
     what = f"migrating ranks {', '.join(map(str, ranks))}" if ranks else "it runs no ranks"
     state.log(f"draining node {event.node} ({event.reason}): {what}; no new workers will start there")
+    if state.newest is not None:
+        refill_later(state, now_s)  # replaces the node's spares
 
 
 def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
@@ -158,18 +155,15 @@ def end_leave_drain(state: JobState, node: str) -> None:
         state.persist("note", {"about": "left", "node": node})
 
 
-def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) -> None:
-    refusal = why_reject_undrain(state, event.node)
-    if refusal is not None:
-        state.log(refusal, "warning")
-        return
-    clear_drain(state, event.node)
-    state.persist("note", {"about": "undrain", "node": event.node})
-    state.log(f"node {event.node} is available again")
+def end_drain(state: JobState, node: str, now_s: float, *, repeats_self_tests: bool = False) -> None:
+    """Persist `clear_drain`, and cancel the migrations that the drain has begun."""
+    clear_drain(state, node, repeats_self_tests=repeats_self_tests)
+    state.persist("note", {"about": "undrain", "node": node, "self_tests": repeats_self_tests})
+    state.log(f"node {node} is available again")
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
-        if move.unit == event.node and move.stage is not MigrationStage.SWITCHING:
-            _cancel(state, rank, f"node {event.node} is available again", now_s)
+        if move.unit == node and move.stage is not MigrationStage.SWITCHING:
+            _cancel(state, rank, f"node {node} is available again", now_s)
 
 
 def ranks_on(state: JobState, node: str) -> list[int]:

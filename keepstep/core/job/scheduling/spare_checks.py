@@ -190,6 +190,7 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
     if state.members.count_failed_check(worker.node, worker.slot) >= FAILURES_UNTIL_QUARANTINE:
         state.members.quarantine([(worker.node, worker.slot)])
         state.persist("note", {"about": "quarantine", **body})
+        state.exclude(worker.node, f"slot {worker.slot} failed its self-tests: {found}")
         state.log(
             f"{where} is quarantined after {FAILURES_UNTIL_QUARANTINE} failed self-tests: no more "
             "workers will start there",

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from keepstep.core.scheduling.replenishment import (
     FIRST_RETRY_S,
+    HEALTHY_NODE_WAIT_S,
     JOIN_TIMEOUT_S,
     SETTLE_S,
     JoinedNode,
+    MachineState,
     NodeRequest,
     ReleaseNode,
     Replenisher,
+    with_repair_progress,
 )
+from keepstep.core.types import Exclusion
 
 BUSY, IDLE = JoinedNode(usable_slots=8, has_ranks=True), JoinedNode(usable_slots=8)
 LOST, DRAINED = JoinedNode(usable_slots=8, lost=True), JoinedNode(usable_slots=0)
@@ -88,3 +93,25 @@ def test_requests_that_vanish_are_repeated_ever_more_slowly() -> None:
 def test_job_never_holds_more_replacements_than_it_had_nodes() -> None:
     members = dict.fromkeys("abcdef", JoinedNode(usable_slots=1))
     assert Job().settled(members, [NodeRequest(id=name, node=name) for name in "def"]) == []
+
+
+BROKEN = Exclusion(node="x", reason="xid 79", job="demo", since_s=1000, until_s=9000)
+
+
+def test_repaired_machine_is_accepted_only_after_a_wait_for_another() -> None:
+    job, exclusions = Job(), [BROKEN, replace(BROKEN, node="y", repaired=True)]
+    job.settled(SHORT)
+    job.after(1, SHORT, [QUEUED])
+    assert job.replenisher.machines_to_avoid(exclusions, job.now_s) == {"x", "y"}
+    job.after(HEALTHY_NODE_WAIT_S, SHORT, [QUEUED])
+    assert job.replenisher.machines_to_avoid(exclusions, job.now_s) == {"x"}
+    job.after(1, SHORT, [GRANTED])
+    assert job.replenisher.machines_to_avoid(exclusions, job.now_s) == {"x", "y"}
+
+
+def test_machine_is_repaired_once_it_is_in_service_after_an_outage_or_a_reboot() -> None:
+    up, down = MachineState(in_service=True, boot_s=10), MachineState(in_service=False)
+    assert with_repair_progress(BROKEN, up) == BROKEN
+    assert not (in_repair := with_repair_progress(BROKEN, down)).repaired
+    assert with_repair_progress(in_repair, up).repaired
+    assert with_repair_progress(BROKEN, replace(up, boot_s=2000)).repaired

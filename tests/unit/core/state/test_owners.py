@@ -48,6 +48,7 @@ OWNERS = {
     "checkpoints": CHECKPOINTS,
     "spare_pool": ("scheduling/spare_checks",),
     "moves": ("scheduling/migration",),
+    "exclusions": ("scheduling/exclusions",),
     "node_groups": ("scheduling/node_groups",),
     "fill": ("scheduling/backfill",),
     "preemptions": ("scheduling/preemption",),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from dataclasses import replace
 from typing import Any
@@ -253,6 +254,27 @@ def test_a_refusing_agent_is_asked_again_after_its_restart() -> None:
     job.send(AgentJoined(node="a", slots=1, peer="a:7", workers=job.generation.ranks))
     job.advance_time(0.2)
     assert assigned(job) == {0: "a"}
+
+
+def test_a_refused_mirror_is_requested_again_ever_more_rarely() -> None:
+    job, asked_s = described({"a": 1}, "x"), []
+    for _ in range(80):
+        if assigned(job):
+            asked_s.append(job.now_s)
+            report(job, 0, "refused")
+        job.advance_time(1.0)
+        job.send(Ticked(), 29.0)
+        job.advance_time(0.2)
+    waits_s = [later - earlier for earlier, later in itertools.pairwise(asked_s)]
+    assert waits_s == pytest.approx([330, 630, 1230], abs=30)
+
+
+def test_a_mirror_on_a_node_that_does_not_respond_is_not_shown_as_covering() -> None:
+    job = covered(THREE, "x")
+    job.send(AgentDisconnected(node=(node := assigned(job)[0]), reason="reset"))
+    mirrors = job.machine.snapshot()["mirrors"]
+    assert (mirrors["covered"], mirrors["uncovered_ranks"]) == (0, [0])
+    assert mirrors["reason"] == f"{node} does not respond"
 
 
 def test_required_protection_ends_a_job_that_cannot_be_mirrored() -> None:

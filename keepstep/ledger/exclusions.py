@@ -1,0 +1,111 @@
+"""The record of excluded machines: a directory with one JSON file for each, which several jobs may share.
+
+A file is replaced atomically and no job rewrites another machine's, so the record needs no lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import re
+import time
+from collections.abc import Callable
+from itertools import islice
+from pathlib import Path
+
+from keepstep.checkpoint.layout import write_atomically
+from keepstep.core.types import Exclusion
+from keepstep.errors import UsageError
+from keepstep.inputs.documents import parse_json
+from keepstep.inputs.files import MissingFileError, read_text
+from keepstep.inputs.limits import MAX_EXCLUSION_BYTES, MAX_EXCLUSIONS
+from keepstep.ledger.rundir import DEFAULT_PARENT
+
+DEFAULT_DIRECTORY = DEFAULT_PARENT / "excluded-nodes"
+LIFETIME_S = 72 * 3600
+MAX_UNIX_TIME_S = 1 << 35
+# A machine's name becomes part of a path, and of an option of sbatch.
+_FILE_NAME = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})\.json")
+_FLAGS = ("manual", "seen_down", "repaired")  # false if they are omitted
+_FIELD_TYPES = {"reason": str, "job": str, "since_s": int, "until_s": int, **dict.fromkeys(_FLAGS, bool)}
+_TYPE_NAMES = {str: "a string", int: "a Unix time in whole seconds", bool: "true or false"}
+
+
+class ExclusionRecord:
+    """Reads and changes the record in `directory`, which is created with the first exclusion."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def read(self, warn: Callable[[str], None]) -> dict[str, Exclusion]:
+        """Return the exclusions that have not expired, by machine. `warn` is told of each file that is skipped.
+
+        Raises:
+            OSError: If the directory exists and cannot be listed.
+        """
+        try:
+            with os.scandir(self.directory) as entries:
+                names = sorted(entry.name for entry in islice(entries, MAX_EXCLUSIONS + 1))
+        except FileNotFoundError:
+            return {}
+        if len(names) > MAX_EXCLUSIONS:
+            warn(f"only {MAX_EXCLUSIONS:,} files of {self.directory} are read: delete the old ones")
+        found = {}
+        for match in filter(None, map(_FILE_NAME.fullmatch, names[:MAX_EXCLUSIONS])):
+            try:
+                exclusion = self._read_file(match[1])
+            except MissingFileError:
+                continue  # it was lifted a moment ago
+            except UsageError as error:
+                warn(f"{error}: node {match[1]} is not excluded until the file is corrected")
+                continue
+            if time.time() < exclusion.until_s:
+                found[exclusion.node] = exclusion
+        return found
+
+    def write(self, exclusion: Exclusion) -> None:
+        """Add or replace a machine's exclusion. Raises OSError."""
+        fields = dataclasses.asdict(exclusion)
+        del fields["node"]
+        self.directory.mkdir(parents=True, exist_ok=True)
+        write_atomically(self._file(exclusion.node), json.dumps(fields, indent=2).encode() + b"\n")
+
+    def replace(self, old: Exclusion, new: Exclusion) -> None:
+        """Write `new`, unless `old` has been lifted or changed since it was read. Raises OSError."""
+        with contextlib.suppress(UsageError):
+            if self._read_file(old.node) == old:
+                self.write(new)
+
+    def remove(self, machine: str) -> bool:
+        """Lift a machine's exclusion, and return whether it had one. Raises OSError."""
+        if _FILE_NAME.fullmatch(f"{machine}.json"):
+            with contextlib.suppress(FileNotFoundError):
+                self._file(machine).unlink()
+                return True
+        return False
+
+    def _file(self, machine: str) -> Path:
+        return self.directory / f"{machine}.json"
+
+    def _read_file(self, machine: str) -> Exclusion:
+        path = self._file(machine)
+        fields = parse_json(read_text(path, limit_bytes=MAX_EXCLUSION_BYTES), str(path))
+        if not isinstance(fields, dict):
+            raise UsageError(f"{path} must hold a JSON object")
+        for flag in _FLAGS:
+            fields.setdefault(flag, False)
+        for name, expected in _FIELD_TYPES.items():
+            value = fields.get(name)
+            if type(value) is not expected or (isinstance(value, int) and not 0 <= value < MAX_UNIX_TIME_S):
+                raise UsageError(f"{path}: {name} must be {_TYPE_NAMES[expected]}")
+        return Exclusion(node=machine, **{name: fields[name] for name in _FIELD_TYPES})
+
+
+def new_exclusion(machine: str, reason: str, job: str, *, manual: bool) -> Exclusion:
+    """Return an exclusion that begins now."""
+    now_s = int(time.time())
+    return Exclusion(
+        node=machine, reason=reason, job=job, since_s=now_s, until_s=now_s + LIFETIME_S, manual=manual
+    )
