@@ -9,7 +9,7 @@ Agents that lose workers run in the measuring process. The rest run in a subproc
 simulates thousands of agents would distort the timings.
 
 It then times the state machine alone at 16,384 ranks, and simulates a month of such a job at published
-failure rates.
+failure rates. A full run also times a real job's recoveries while clients load the controller's API.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.core_timing import core_decisions
+from benchmarks.support.loaded_recovery import loaded_recovery
 from benchmarks.support.simulated_agents import Fleet
 from benchmarks.support.simulated_readings import SLOTS
 from keepstep.ledger.rundir import RunDirectory
@@ -261,12 +262,19 @@ def main(options: Options) -> None:
     scale = plan(options.quick)
     with tempfile.TemporaryDirectory(prefix="keepstep-control-") as name:
         outcome = asyncio.run(measure(scale, Path(name)))
+        loaded = {} if options.quick else loaded_recovery(Path(name))
     decisions = core_decisions(CORE_RANKS, CORE_SPARES)
-    report(options, scale, outcome, decisions, month(2048 if options.quick else CORE_RANKS, CORE_SPARES))
+    simulated = month(2048 if options.quick else CORE_RANKS, CORE_SPARES)
+    report(options, scale, outcome, decisions, simulated, loaded)
 
 
 def report(
-    options: Options, scale: Plan, outcome: Outcome, decisions: list[float], simulated: dict[str, float]
+    options: Options,
+    scale: Plan,
+    outcome: Outcome,
+    decisions: list[float],
+    simulated: dict[str, float],
+    loaded: dict[str, float],
 ) -> None:
     """Print the table and write the figures."""
     figures = {
@@ -282,6 +290,7 @@ def report(
         "agents": float(scale.nodes),
         "incidents": float(scale.incidents),
         **simulated,
+        **loaded,
     }
     rows = [
         (f"decision, {scale.nodes} agents of {SLOTS} workers, median s", figures["decision_p50_s"]),
@@ -296,6 +305,7 @@ def report(
         ("simulated month: memory, GB", figures["month_memory_gb"]),
         ("simulated month: failures", figures["month_failures"]),
         ("simulated month: training stalled, s", figures["month_stalled_s"]),
+        *((name.replace("_", " "), value) for name, value in loaded.items()),
     ]
     print(table(("figure", "measured"), rows))
     write_results(options, figures, seeds={"victims": SEED})
