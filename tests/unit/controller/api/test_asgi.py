@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket as sockets
+import ssl
 
 import pytest
 from starlette.applications import Starlette
@@ -393,7 +394,7 @@ def test_no_more_than_the_limit_is_read_without_a_token(run, monkeypatch, start,
     )
 
     def upload(site):
-        with site.dial() as sock, pytest.raises(OSError, match=r"reset|pipe|EOF"):  # noqa: PT012
+        with site.dial() as sock, pytest.raises((ConnectionError, ssl.SSLError)):  # noqa: PT012
             sock.sendall(start)
             for _ in range(1000):
                 sock.sendall(repeated * (1 << 16))
