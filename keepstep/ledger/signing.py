@@ -78,7 +78,7 @@ class HeadRecorder:
             await asyncio.sleep(interval_s)
             body = self.body()
             self._note(body)
-            self._log_line(f"history checksum after {body['sequence']} events: {body['hash']}", "info")
+            self._log_line(f"history checksum after event {body['sequence']}: {body['hash']}", "info")
 
     def seal(self) -> None:
         """Sign the last entry of a finished job. Call this after the controller has stopped writing."""

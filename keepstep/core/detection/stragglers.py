@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from keepstep.core.events import ComputeTimed, SignalSeen
+from keepstep.core.policy.rules import USUAL_FOR_RANK_0
 
 SOURCE, KIND = "straggler", "slow_rank"
 MIN_RATIO = 1.03  # relative to the median of the other ranks
@@ -29,7 +30,6 @@ CACHE_S, CACHE_S_PER_RANK = 1.0, 0.0005
 FEW_RANKS = 32  # with this few ranks, exclude a rank's own time from its baseline
 MAX_RANKS_PER_NODE = 1024
 MIN_SLOWDOWN = 1.10  # of rank 0, relative to what its first windows predict
-USUAL_FOR_RANK_0 = "much as in rank 0's first steps"  # a built-in rule matches this text
 
 
 @dataclass(slots=True)

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.detection.stragglers import USUAL_FOR_RANK_0
 from keepstep.core.events import SEVERITIES, SignalSeen
 from keepstep.core.network import signals as network
 from keepstep.core.policy import xids
@@ -19,6 +18,7 @@ QUARANTINE_SCOPES = ("none", "slot", "node")
 # The other signals of a port, such as a low rate, move ranks only under a rule that names their kind.
 LINK_FAILURES = ("link_downed", "link_error_recovery", "symbol_error", "port_state")
 SCHEDULERS = ("slurm", "kubernetes")  # the sources that report a scheduler's drains
+USUAL_FOR_RANK_0 = "much as in rank 0's first steps"  # in the detail of a slow rank's signal
 
 
 class PolicyAction(enum.StrEnum):

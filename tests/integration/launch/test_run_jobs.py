@@ -41,7 +41,7 @@ FREQUENT_HEADS = (
     "from keepstep.ledger.signing import HeadRecorder; HeadRecorder.run.__defaults__ = (0.05,); "
     "from keepstep.__main__ import main; main()"
 )
-LOGGED_HEAD = re.compile(r"history checksum after [1-9]\d* events: ([0-9a-f]{64})")
+LOGGED_HEAD = re.compile(r"history checksum after event [1-9]\d*: ([0-9a-f]{64})")
 
 
 # ---- normal exit ----------------------------------------------------------------------------------

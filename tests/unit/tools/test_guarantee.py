@@ -415,7 +415,7 @@ def test_head_is_recorded_periodically(tmp_path: Path) -> None:
             )
         )
     assert notes[0] == {"about": "head", "sequence": 1, "hash": entry.hash}
-    assert lines[0] == f"ledger: 1 entries, head {entry.hash}"
+    assert lines[0] == f"history checksum after event 1: {entry.hash}"
 
 
 def test_signed_heads_are_verified_with_the_public_key(
