@@ -29,11 +29,10 @@ class Treatment(enum.Enum):
 _PROCESS_LOCAL = {
     "a recovery restores it by other means": """keepstep os._Environ logging.Manager _contextvars.Token
         torch.BufferDict torch.ModuleDict torch.ParameterDict""",
-    # PyTorch gives `ScriptFunction` a qualified name that repeats its module.
     "it is code, or is constant once it is built": """builtins.property _json torch.ConcreteModuleType
-        multiprocessing.context.BaseContext torch.ScriptMethod torch.ScriptObject torch.jit.ScriptFunction torch._library
+        multiprocessing.context.BaseContext torch.ScriptMethod torch.ScriptObject torch._library
         torch._ops torch.library torch._C._DispatchModule torch._C._SafeKernelFunction
-        torch.distributed.device_mesh.DeviceMesh torch.jit.torch.jit.ScriptFunction""",
+        torch.distributed.device_mesh.DeviceMesh""",
     "it is derived from code, and `interpreter/compiler.py` restores what selects among graphs": """_abc torch._dynamo
         torch._functorch torch._guards torch._inductor torch.fx""",
     "it is a handle of native code, whose globals no snapshot has and only a drill checks": """builtins.PyCapsule

@@ -24,7 +24,7 @@ from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
-from keepstep.transparent.snapshot.type_rules import cuda_rules, files
+from keepstep.transparent.snapshot.type_rules import cuda_rules, files, torchscript
 from keepstep.transparent.snapshot.type_rules.caches import CachedFunctions
 
 _DIALECT = (
@@ -324,37 +324,11 @@ class _TorchFutures(SnapshotRule):
         obj.set_result(state[0])
 
 
-def _is_script_data(kind: Any) -> bool:
-    """Return whether a TorchScript type is made of tensors and plain values."""
-    if kind.kind() in ("ListType", "OptionalType", "TupleType", "DictType"):
-        return all(map(_is_script_data, kind.containedTypes()))
-    return kind.kind() in ("TensorType", "IntType", "FloatType", "BoolType", "StringType")
-
-
-class _ScriptModules(SnapshotRule):
-    """The native part of a TorchScript module. Its state is the attributes that hold tensors and plain values."""
-
-    needs_existing = True
-
-    def __init__(self) -> None:
-        self._names: dict[str, list[str]] = {}  # by the name of the compiled type
-
-    def capture(self, obj: Any) -> object:
-        compiled = obj._type()
-        if (key := compiled.annotation_str) not in self._names:
-            attributes = sys.modules["torch"]._C.ConcreteModuleType.from_jit_type(compiled).get_attributes()
-            self._names[key] = sorted(name for name, (kind, _) in attributes.items() if _is_script_data(kind))
-        return {name: obj.getattr(name) for name in self._names[key] if obj.hasattr(name)}
-
-    def restore(self, obj: Any, state: Any) -> None:
-        for name, value in state.items():
-            obj.setattr(name, value)
-
-
 def register() -> None:
     """Register the built-in rules. Those for torch go by name, so that nothing is imported."""
     files.register()
     cuda_rules.register()
+    torchscript.register()
     rules: dict[Any, SnapshotRule] = {
         _random.Random: _PythonGenerators(),
         "torch._C.Generator": _TorchGenerators(),
@@ -379,7 +353,6 @@ def register() -> None:
         "subprocess.Popen": _Unfinished(lambda process: process.get("returncode") is not None),
         "multiprocessing.process.BaseProcess": CHILD_PROCESS_RULE,
         **dict.fromkeys(("torch.Future", "torch._C.Future"), _TorchFutures()),
-        "torch.ScriptModule": _ScriptModules(),
     }
     for cls, rule in rules.items():
         register_rule(cls, rule)

@@ -1,8 +1,8 @@
-"""Functions that TorchScript has compiled. `scripts/hooks.py` has its modules."""
+"""Code that TorchScript has compiled. `scripts/hooks.py` has the state of its modules."""
 
 import pytest
 
-from tests.unit.transparent.snapshot.running import assert_restorable, write_script
+from tests.unit.transparent.snapshot.running import assert_restorable, record, restore, write_script
 
 pytestmark = pytest.mark.slow
 
@@ -27,3 +27,27 @@ def test_scripted_and_traced_functions_are_restored(tmp_path):
         report(seen)
     """
     assert_restorable(write_script(tmp_path, source), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "code", ["lambda x: x * scale", "lambda x: x + offset", "Scaled()"], ids=["number", "tensor", "module"]
+)
+def test_trace_with_another_constant_in_the_replacement_is_reported(tmp_path, code):
+    source = f"""
+        import os, torch
+
+        scale = 1.0 if os.path.exists("0000.pages") else 2.0
+        offset = torch.full((2,), scale)
+
+        class Scaled(torch.nn.Module):
+            def forward(self, x):
+                return x * scale
+
+        traced = torch.jit.trace({code}, torch.ones(2))
+        commit()
+        report((heap.assumptions.unverified, traced)[0])
+    """
+    script = write_script(tmp_path, source)
+    assert record(script, tmp_path)["problems"] == []
+    reason = restore(script, tmp_path)[0]["outcome"]
+    assert reason.startswith("'traced") and "TorchScript has compiled other operations or constants" in reason
