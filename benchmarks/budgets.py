@@ -126,6 +126,7 @@ BUDGETS = {
         Budget("core_decision_s", 0.010, "One decision at 16,384 ranks", "{:.4f} s"),
         Budget("month_wall_s", 300, "Simulating a month of 16,384 ranks", "{:.0f} s"),
         Budget("month_memory_gb", 4, "Memory to simulate a month of 16,384 ranks", "{:.2f} GB"),
+        Budget("recovery_under_load_ratio", 2, "A recovery under the worst load on the API, relative to none", "{:.1f}×", tolerance=1.5),
     ),
     "large_job": (
         Budget("ranks", 2048, "Ranks in the rehearsal of a large job", at_least=True, tolerance=1),
@@ -219,7 +220,14 @@ REQUIRED_FIGURES = {
         "ddp_extra_calls",
         "fsdp_extra_calls",
     ),
-    "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
+    "control": (
+        "decision_p99_s",
+        "cpu_share",
+        "core_decision_s",
+        "month_wall_s",
+        "month_memory_gb",
+        "recovery_under_load_ratio",
+    ),
     "large_job": ("ranks", "recovery_cpu_s", "recovery_growth", "extra_sockets"),
     "scaling": ("simulate_ratio", "report_ratio", "report_peak_mb"),
     "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),

@@ -124,6 +124,13 @@ TABLES = {
         "Slowest decision at 16,384 ranks": "{core_decision_max_s:.4f} s",
         "Simulating a month of 16,384 ranks at published failure rates": "{month_wall_s:.0f} s",
         "Memory for that simulation": "{month_memory_gb:.2f} GB",
+        "A real job's recovery without clients": "{recovery_without_load_s:.1f} s",
+        "With 16 clients that ask for `/metrics` and hang up after 2 ms": "{recovery_under_hangups_s:.1f} s",
+        "With 8 that upload without a token": "{recovery_under_uploads_s:.1f} s",
+        "With 64 that pipeline requests for metrics, status, health and logs": "{recovery_under_pipelines_s:.1f} s",
+        "With 16 that send WebSocket pings without a token": "{recovery_under_pings_s:.1f} s",
+        "The slowest of these, relative to no clients": "{recovery_under_load_ratio:.1f}×",
+        "Slowest `keepstep status`, without and with clients": "{status_without_load_s:.1f} s, {status_under_load_s:.1f} s",
     },
     "large_job": {
         "Simulated ranks": "{ranks:,.0f}",
