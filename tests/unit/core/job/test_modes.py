@@ -90,7 +90,7 @@ def test_ranks_that_never_train_may_end_at_different_times() -> None:
     job.die(1, status=0)
     job.advance_time(3600)
     assert of(EndJob, job.die(0, status=0))[0].exit_code == 0
-    assert {line.level for line in of(Log, job.past)} == {"info"}
+    assert {line.level for line in of(Log, job.past)} == {"info", "debug"}
 
 
 def test_a_death_after_another_rank_has_ended_gives_its_exit_code() -> None:
