@@ -180,7 +180,10 @@ class JobMachine:
     def step(self, event: Event, now_s: float) -> list[Action]:
         """Apply one event and return the actions to execute, in order."""
         state = self.state
-        if state.phase is not JobPhase.OVER:
+        if state.phase is JobPhase.NEW and isinstance(event, ExclusionsChanged):
+            # The job begins with its first node, which a scheduler may take hours to start.
+            exclusions_changed(state, event, now_s)
+        elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             expire_absent_nodes(state, now_s)
             watch_nodes(state, now_s)

@@ -74,6 +74,7 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
         assert controller["status"]["podIP"] != old_controller["status"]["podIP"]
         shown = cluster.execute(controller, "keepstep", "status", "--json", "--run", "/var/lib/keepstep/run")
         assert faulty in json.loads(shown)["draining"]
+        assert [exclusion["node"] for exclusion in json.loads(shown)["exclusions"]] == [faulty]
         assert rank_nodes(after) == rank_nodes(before)
         job.wait_for(
             lambda status: any(

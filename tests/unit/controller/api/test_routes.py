@@ -25,6 +25,7 @@ BODIES = {
     "/api/moves": {"rank": 0, "to": "n", "reason": "r", "by": "b"},
     "/api/drains": {"node": "n", "reason": "r", "by": "b"},
     "/api/undrains": {"node": "n"},
+    "/api/node-requests": {"node_requests": []},
     "/api/fill": {"command": ["true"], "directory": "/", "priority": 0, "by": "b"},
     "/api/fill/remove": {"fill": 1},
     "/api/signals": {**SIGNAL, **OPTIONAL_SIGNAL_FIELDS, "value": 1, "limit": 1, "age_s": 0},

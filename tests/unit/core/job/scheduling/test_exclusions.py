@@ -182,3 +182,9 @@ def test_node_stays_drained_until_its_last_taint_is_removed():
     for taint, severity, restricted in steps:
         job.send(SignalSeen(node="b", source="kubernetes", kind="taint", device=taint, severity=severity))
         assert is_restricted(job) == restricted
+
+
+def test_reading_the_record_does_not_start_the_wait_for_nodes():
+    job = starting(BROKEN, nodes="")
+    job.advance_time(86400)
+    assert job.past == []
