@@ -149,7 +149,10 @@ class SegmentHistory:
     def _is_long(self, own_s: float) -> bool:
         if own_s < MIN_LONG_S or not self._recent:
             return False
-        return own_s >= LONG_FACTOR * _low_median(recent.step_s for recent in self._recent)
+        # Snapshots and waits may take most of a step, and do not grow with the segment.
+        usual_step_s = _low_median(recent.step_s for recent in self._recent)
+        extra_s = own_s - _low_median(recent.own_s for recent in self._recent)
+        return usual_step_s + extra_s >= LONG_FACTOR * usual_step_s
 
     def _are_foreign_calls_rare(self) -> bool:
         return 2 * sum(recent.has_foreign_calls for recent in self._recent) < len(self._recent)

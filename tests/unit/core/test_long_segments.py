@@ -162,3 +162,11 @@ def test_foreign_calls_in_one_step_or_in_every_step_need_no_further_drill(callin
     for step in range(1, 300):
         rank.run([0.1], has_foreign_calls=step in calling_steps)
     assert not rank.reports
+
+
+def test_rollout_that_doubles_a_step_is_long_although_snapshots_take_most_of_the_others():
+    rank = Rank()
+    for _ in range(10):
+        rank.run([0.1] * 2, step_s=1.0)
+        rank.run([1.6], step_s=2.5)
+    assert rank.share > REQUIRED_SHARE
