@@ -1,6 +1,7 @@
 """The recovery thread: reconnects, votes and starts the replay while the training thread runs or waits.
 
 A survivor is never interrupted. Its collectives stay pending until the replacement has caught up, or it restarts.
+`core/worker/takeover.py` has the rules. This module gathers their facts and executes their actions.
 """
 
 from __future__ import annotations
@@ -8,13 +9,12 @@ from __future__ import annotations
 import threading
 import time
 import traceback
-from collections.abc import Sequence, Set
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 import torch
 
-from keepstep.core.state.generations import changed_ranks
-from keepstep.core.types import Course, Generation, Vote
+from keepstep.core.types import Generation, Vote
+from keepstep.core.worker import takeover
 from keepstep.core.worker.events import (
     CastVote,
     Connect,
@@ -26,6 +26,7 @@ from keepstep.core.worker.events import (
     WorkerAction,
 )
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.early_abort import EarlyAbort
@@ -41,8 +42,6 @@ from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
-
-_CANNOT_REPLAY = "it cannot replay the collectives that the replacement needs"
 
 
 class Receiver(Protocol):
@@ -181,38 +180,39 @@ class RecoveryThread:
                 or session.worker not in generation.ranks
             ):
                 return
-            course = recovery_plan.courses[session.worker]
             # The training thread is waiting at the commit barrier, and applies the update.
             session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLLING_FORWARD)
             if not session.is_current(generation):
                 return
-        receives = course in (Course.RECEIVE, Course.REBUILD)
-        if receives and self.receiver is None:
-            self._restart("its state is older than that of the other ranks")
-        if course is Course.KEEP and self.migration.stale:
-            self._keep_state(generation, sources, {session.rank})
-            self._restart("the other ranks have continued its step with a migration target")
-        plan = self._collectives.agree(generation, recovery_plan.target, keeps=course is Course.KEEP)
-        if session.rank in plan.restart:
-            if not receives:
-                self._keep_state(generation, sources, plan.restart)
-            self._restart(_CANNOT_REPLAY)
-        if plan.restart:
-            return  # their exits lead to another generation
+        own = takeover.RankAfterVote(
+            worker=session.worker,
+            generation=generation,
+            recovery_plan=recovery_plan,
+            sources=sources,
+            is_replacement=self.receiver is not None,
+            is_stale=self.migration.stale,
+        )
+        action = takeover.after_vote(own)
+        if isinstance(action, takeover.Restart):
+            self._restart(generation, action)
+        plan = self._collectives.agree(generation, recovery_plan.target, keeps=action.keeps_log)
+        match takeover.after_agreement(own, plan):
+            case takeover.Restart() as restart:
+                self._restart(generation, restart)
+            case takeover.Replay() as replay:
+                self._replay(own, replay, plan)
+
+    def _replay(self, own: takeover.RankAfterVote, action: takeover.Replay, plan: ReplayPlan) -> None:
+        session = self._session
         self._collectives.abort_old_communicators()
         self.early_abort.end()
         with session.lock:
-            serving, session.serving = session.serving, None
-        is_peer = not receives and Course.REBUILD in recovery_plan.courses.values()
-        if serving is None and is_peer and self._tensors.mirroring.held_for_peers():
-            serving = ServeState(targets=(), recovery_plan=recovery_plan)
-        if serving is not None:
+            requested, session.serving = session.serving, None
+        if serving := takeover.state_to_serve(own, requested, self._tensors.mirroring.held_for_peers):
             self._tensors.serving.offer(serving, nccl_is_idle=True)
-        if self.receiver is not None and receives:
-            action: ReceiveState | RebuildState = ReceiveState(sources=sources, recovery_plan=recovery_plan)
-            if course is Course.REBUILD:
-                action = RebuildState(recovery_plan=recovery_plan)
-            if not self.receiver.receive(generation, action):
+        if action.get_state is not None:
+            assert self.receiver is not None
+            if not self.receiver.receive(own.generation, action.get_state):
                 return
             self.receiver = None
             device_transfer.decline(session)
@@ -220,41 +220,44 @@ class RecoveryThread:
         with session.lock:
             if session.segment.phase is Phase.WAITING:
                 session.segment.enter(Phase.STEP)
-            self._settled, self.verification_due, self._progress.resumption_due = generation, True, True
+            self._settled = own.generation
+            # The training thread checks the copied tensors at its next commit point, and then reports the resumption.
+            self.verification_due = True
+            self._progress.resumption_due = True
             session.lock.notify_all()
 
     def _restart_if_certain(self, generation: Generation) -> None:
-        """Restart while the replacements warm up, if the vote that follows could only lead to the same.
-
-        A rank that has entered the commit barrier stays, because the plan may need its gradients. So does one whose
-        tensors no agent holds. If a replica is stashing them, its exit brings another generation and another call.
-        """
-        session, machine = self._session, self._session.machine
+        session = self._session
         with session.lock:
-            if self._settled is None or generation.donors or not session.is_current(generation):
+            if not session.is_current(generation):
                 return
-            if machine.attempt is not None or machine.needs_mirror or self.migration.stale:
-                return
-            ranks = changed_ranks(self._settled.ranks, generation.ranks)
-            replaced = {rank for rank in ranks if generation.ranks[rank] not in self._settled.donors}
-        if not replaced or not self._collectives.must_restart(replaced):
-            return
-        # The replacements must learn the replica sets from this rank.
-        if not self._tensors.peers.are_in_snapshot:
+            replaced = takeover.replaced_ranks(
+                generation,
+                self._settled,
+                has_gradients=session.machine.attempt is not None,
+                needs_mirror=session.machine.needs_mirror,
+                is_stale=self.migration.stale,
+            )
+        keep_state = takeover.before_vote(
+            replaced,
+            must_restart=self._collectives.must_restart,
+            snapshot_has_sets=lambda: self._tensors.peers.are_in_snapshot,
+        )
+        if keep_state is None:
             return
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
-        self._keep_state(generation, holders=(), restart={session.rank})
-        if stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned):
-            self._restart(f"{_CANNOT_REPLAY}, so it does not wait for the warm-up")
+        self._keep_state(generation, keep_state)
+        is_found = stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned)
+        if restart := takeover.after_early_stash(is_stored=is_found):
+            self._restart(generation, restart)
 
-    def _keep_state(self, generation: Generation, holders: Sequence[int], restart: Set[int | None]) -> None:
-        """Make sure that this rank's shard outlives the restart of these ranks. `holders` are workers."""
-        staying = (worker for worker in holders if worker in generation.ranks)
-        replica_stays = any(generation.rank_of(worker) not in restart for worker in staying)
-        if self._mirror.before_restart(generation.number, replica_stays=replica_stays):
+    def _keep_state(self, generation: Generation, action: takeover.KeepState) -> None:
+        if self._mirror.before_restart(generation.number, action):
             self._session.checks.passed(REPLICA_CHECK)
 
-    def _restart(self, reason: str) -> None:
+    def _restart(self, generation: Generation, action: takeover.Restart) -> NoReturn:
+        if action.keep_state is not None:
+            self._keep_state(generation, action.keep_state)
         self._session.terminate(
-            f"this rank restarts from its snapshot: {reason}", status=EXIT_RESTART_IN_PLACE
+            f"this rank restarts from its snapshot: {action.reason}", status=EXIT_RESTART_IN_PLACE
         )

@@ -6,6 +6,7 @@ import contextlib
 
 from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
+from keepstep.core.worker.takeover import KeepState, must_stash
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.mirroring.sources import is_stored, restorable
 from keepstep.transparent.mirroring.stash import stash_rank, stash_shared, stash_tensors
@@ -166,14 +167,16 @@ class TransparentMirror:
             return None
         return digest_of(shard_of(self._tensors.mirroring.mirrored_optimizers()).contents(), CODEC) == digest
 
-    def before_restart(self, generation: int, *, replica_stays: bool) -> bool:
+    def before_restart(self, generation: int, action: KeepState) -> bool:
         """Make sure that this worker's successor finds its tensors. Returns whether they replace a lost mirror.
 
         A lost node takes other ranks' mirrors with it, and those ranks cannot build new ones in mid-segment.
         """
         session, node = self._session, self._assignment.node
         rank, lineage = session.rank if node else stash_rank(self._tensors), session.machine.lineage
-        if rank is None or not session.machine.has_state or (replica_stays and not node):
+        if rank is None or not must_stash(
+            action, has_state=session.machine.has_state, is_mirrored=bool(node)
+        ):
             return False
         digest, own = self._mirror.digest if node and self._begun == lineage else "", session.identity.node
         if node:
