@@ -1,7 +1,7 @@
 """Decide what a rank of transparent mode does in a recovery: restart, stash, wait, serve, receive or replay.
 
 The recovery thread (`transparent/recovery.py`) gathers the facts and executes the actions. The model check
-(`tests/model/`) calls the same functions, and breaks each of their conditions in turn. The order of the calls is:
+(`tests/model/`) calls the same rules for restarts and stashes, and breaks each condition in turn. The order is:
 
 1. Before it connects: `replaced_ranks`, `before_vote`, and after a stash `after_early_stash`.
 2. With the recovery plan: `after_vote`.

@@ -1,25 +1,23 @@
 """Adds direct collectives, which NCCL runs on the script's own tensors, to the model with stashed tensors.
 
 Nothing of them is logged, and an abort leaves garbage in their outputs. The added invariants: no script runs on such
-an output, and no restart takes the last copy of a shard with it.
+an output, no restart takes the last copy of a shard with it, and a restart that is certain waits for no warm-up.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
-from keepstep.core.types import Course
+from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.replay_plan import ReplayPlan
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingState, ParkingWorld
 from tests.model.mirrors.store import History
 from tests.model.mirrors.transparent import history_of
-from tests.model.transparent.collectives import NOT_REPLAYABLE, number_of, rank_of
+from tests.model.transparent.collectives import NOT_REPLAYABLE, is_donor, number_of, rank_of
 from tests.model.transparent.model import Option
 from tests.model.transparent.world import Post, Worker
-
-_HOLDING = (Course.KEEP, Course.ROLL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,9 +68,57 @@ class DirectModel(ParkingModel):
         for x, worker in state.live():
             is_pending = len(worker.log) < len(self.script(len(worker.updates)))
             is_old = is_pending and worker.launched not in (None, number_of(worker))
-            if is_old and (not self.mirror_rules.abort_late or self.active_plan(state, worker) is not None):
+            if is_old and (not self.mirror_rules.abort_late or self._is_aborted(state, worker)):
                 return f"w{x} runs the script on the output of an aborted collective"
         return super().violation(state)
+
+    def _is_aborted(self, state: ParkingState, worker: Worker) -> bool:
+        """Return whether some rank of the worker's generation replays, and so has aborted the old communicators."""
+        return not is_donor(worker) and any(
+            number_of(other) == number_of(worker) and self.active_plan(state, other) is not None
+            for _, other in state.live()
+        )
+
+    def interrupt(self, state: ParkingState, x: int, generation: Generation) -> None:
+        """Check that a rank can restart early after the job's first fault, if that is a crash."""
+        worker = state.worker(x)
+        is_first_crash = self.faults_spent(state) == 1 and state.budget["crash"] < self.world.crash
+        is_plain = is_first_crash and generation.number == 1 and not (self.world.plan or self.world.is_young)
+        is_certain = is_plain and self.reported(worker) == NOT_REPLAYABLE and worker.machine.attempt is None
+        if is_certain and not any(self.early_restarts(state, worker, generation)):
+            state.bad = f"w{x} must wait for the warm-up although its restart is certain"
+        super().interrupt(state, x, generation)
+
+    # ---- replica sets ---------------------------------------------------------------------------
+
+    def append(self, state: ParkingState, generation: Generation) -> None:
+        """Let each new worker learn the sets from its rank's newest snapshot."""
+        first = len(state.workers)
+        super().append(state, generation)
+        if self.world.is_young and generation.number:
+            for x in range(first, len(state.workers)):
+                predecessors = (old.ranks[generation.rank_of(x)] for old in state.ledger)
+                state.change(
+                    x, knows_sets=any(record.step for y in predecessors for record in state.records[y])
+                )
+
+    def vote(self, state: ParkingState, number: int, vote: Vote) -> None:
+        """Publish the sets. The members adopt them once all have connected."""
+        exchange, members = state.exchanges[number], state.ledger[number].members
+        if exchange.has_sets or state.worker(vote.worker).knows_sets:
+            state.exchanges[number] = exchange._replace(has_sets=True)
+            if len(exchange.votes) + 1 == len(members):
+                for x, _ in state.live():
+                    if x in members:
+                        state.change(x, knows_sets=True)
+        super().vote(state, number, vote)
+
+    def look_up(self, state: ParkingState, vote: Vote) -> Vote:
+        """Find no stash without the sets, because it is stored under the first rank of a set."""
+        worker = state.workers[vote.worker]
+        if worker and not worker.knows_sets and not self.world.mirrored:
+            vote = replace(vote, mirrored=())
+        return super().look_up(state, vote)
 
     # ---- copies ---------------------------------------------------------------------------------
 
@@ -89,28 +135,6 @@ class DirectModel(ParkingModel):
             state.parked[one].index for one in (readable if self.mirror_rules.read_replica else [rank])
         ]
         return sorted({index for index in indexes if index is not None})
-
-    def must_park(self, state: ParkingState, worker: Worker) -> bool:
-        if self.world.mirrored:
-            return super().must_park(state, worker)
-        number = number_of(worker)
-        plan, ranks = (
-            self.replay_plan(state, number, self.target_step(state, number)),
-            state.ledger[number].ranks,
-        )
-        if plan is None:  # a former donor, whose rank has continued without it
-            return False
-        if history_of(worker) in self.offers(state, rank_of(worker)) or any(
-            other.stage == "parking" and other.machine.shard == worker.machine.shard
-            for _, other in state.live()
-        ):
-            return False  # an agent admits one replica, and all of them may share an agent
-        votes = state.exchanges[number].votes
-        courses = self.decide(votes).courses
-        holders = [
-            one for one in votes if one.shard == worker.machine.shard and courses[one.worker] in _HOLDING
-        ]
-        return all(one.worker not in ranks or one.rank in plan.restart for one in holders)
 
     def check_restart(self, state: ParkingState, worker: Worker) -> None:
         """Any rank may have to restart."""

@@ -3,6 +3,8 @@
 A node takes one rank's worker and the next rank's mirror with it. That rank is exposed until it has parked its
 tensors or has a new mirror, and again when it trains past what it parked. No recovery may lose a committed step
 unless an exposed rank has crashed.
+
+A survivor may also restart before the vote. It need not, because its stash can fail.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from functools import partial
 from typing import NamedTuple
 
 from keepstep.core.types import Generation
-from keepstep.core.worker.phase import WorkerPhase as P
-from keepstep.core.worker.replay_plan import must_restart
+from keepstep.core.worker.events import Interrupted, SafePointReached
+from keepstep.core.worker.replay_plan import compute_replay_plan, must_restart
+from keepstep.core.worker.takeover import KeepState, Restart
 from tests.model.mirrors.store import History, Store
 from tests.model.mirrors.transparent import (
     MirroredState,
@@ -29,22 +32,24 @@ from tests.model.transparent.world import Update, Worker, World
 
 @dataclass(frozen=True, kw_only=True)
 class ParkingWorld(World):
-    """A world in which `nodes` nodes are lost."""
+    """A world in which `nodes` nodes are lost.
+
+    Attributes:
+        mirrored: Whether the ranks have mirrors.
+        is_young: The ranks have only just learned the replica sets, so the first snapshots lack them.
+    """
 
     nodes: int = 1
+    mirrored: bool = True
+    is_young: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class ParkingRules(TransparentMirrorRules):
     """The rules of parking. A mutant disables one."""
 
-    park: bool = True  # park before a restart in place, unless a mirror reaches the step
     index_last: bool = True  # list parked tensors only when all are stored
     keep_parked: bool = True  # keep them after the successor has read them
-    stay_in_barrier: bool = (
-        True  # a rank that has entered the commit barrier does not restart before the vote
-    )
-    park_early: bool = True  # nor does one whose tensors no agent holds
 
 
 class Parked(NamedTuple):
@@ -65,6 +70,11 @@ class ParkingState(MirroredState):
 
     def park(self, rank: int, parked: Parked) -> None:
         self.parked = (*self.parked[:rank], parked, *self.parked[rank + 1 :])
+
+
+def _held_rank(worker: Worker) -> int:
+    """Return the rank that the worker runs or, as a donor, holds."""
+    return worker.machine.generation.rank_of(worker.machine.worker)
 
 
 class ParkingModel(TransparentMirrorModel):
@@ -111,55 +121,97 @@ class ParkingModel(TransparentMirrorModel):
 
     # ---- parking --------------------------------------------------------------------------------
 
-    def restart(self, state: ParkingState, x: int) -> None:
-        worker = state.worker(x)
-        rank, history = rank_of(worker), history_of(worker)
-        holds_state = worker.machine.phase in (P.RUN, P.IN_BARRIER)
-        if holds_state and self.mirror_rules.park and self.must_park(state, worker):
-            self.check_restart(state, worker)
-            state.park(
-                rank, Parked(tensors=history) if self.mirror_rules.index_last else Parked(index=history)
-            )
-            state.change(x, stage="parking")
-        else:
-            super().restart(state, x)
-
-    def must_park(self, state: ParkingState, worker: Worker) -> bool:
-        return history_of(worker) not in self.offers(state, rank_of(worker))
+    def settle(self, state: ParkingState) -> None:
+        super().settle(state)
+        for x, worker in state.live():
+            if worker.settled != number_of(worker) and self.active_plan(state, worker) is not None:
+                state.change(x, settled=number_of(worker))
 
     def _recovery_thread(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
         if worker.stage == "parking":
             yield f"w{x} has parked its tensors", partial(self.finish_parking, x=x)
+            return
+        yield from super()._recovery_thread(state, x, worker)
+        for new in state.ledger[number_of(worker) + 1 :]:
+            if x in new.members and new.number in state.announced:
+                yield from self.early_restarts(state, worker, new)
+
+    def early_restarts(self, state: ParkingState, worker: Worker, new: Generation) -> Iterator[Option]:
+        """Yield the ways in which a worker exits instead of connecting to `new`."""
+        x = worker.machine.worker
+        if worker.machine.masked or (keep_state := self.before_vote(state, worker, new)) is None:
+            return
+        label, restart = f"w{x} restarts before the vote", partial(self.restart_early, x=x, new=new)
+        if self.writes_stash(state, worker, keep_state) and self.takeover.after_early_stash(is_stored=True):
+            yield label, partial(restart, parks=True)
+        if self.takeover.after_early_stash(is_stored=self.is_stored(state, worker)):
+            yield label, partial(restart, parks=False)
+
+    def before_vote(self, state: ParkingState, worker: Worker, new: Generation) -> KeepState | None:
+        """Decide with the facts that the worker has once it has entered `new`."""
+        machine, _ = self.machines.step(worker.machine, Interrupted(generation=new))
+        machine, _ = self.machines.step(machine, SafePointReached())
+        replaced = self.takeover.replaced_ranks(
+            new,
+            None if worker.settled is None else state.ledger[worker.settled],
+            has_gradients=machine.attempt is not None,
+            needs_mirror=machine.needs_mirror,
+            is_stale=worker.stale,
+        )
+        log = self.log_state(new.rank_of(machine.worker), len(worker.updates), self.reported(worker))
+        return self.takeover.before_vote(
+            replaced,
+            must_restart=partial(must_restart, log, self.members),
+            snapshot_has_sets=lambda: not self.world.is_young or bool(worker.updates),
+        )
+
+    def restart_early(self, state: ParkingState, x: int, new: Generation, *, parks: bool) -> None:
+        self.check_early_restart(state, x, new)
+        if parks:
+            self.begin_parking(state, x)
         else:
-            yield from super()._recovery_thread(state, x, worker)
-            unseen = state.ledger[number_of(worker) + 1 :]
-            if any(self.is_restart_certain(state, worker, generation) for generation in unseen):
-                yield f"w{x} restarts before the vote", partial(self.restart_early, x=x)
-
-    def is_restart_certain(self, state: ParkingState, worker: Worker, new: Generation) -> bool:
-        machine, rank = worker.machine, rank_of(worker)
-        if rank is None or new.donors or worker.stale or machine.needs_mirror or machine.masked:
-            return False
-        if not machine.has_state or (machine.attempt is not None and self.mirror_rules.stay_in_barrier):
-            return False
-        others = [state.workers[x] for x in new.ranks]
-        replaced = {at for at, other in enumerate(others) if other is None or other.stage == "warm"}
-        log = self.log_state(rank, len(worker.updates), self.reported(worker))
-        return bool(replaced) and must_restart(log, self.members, replaced)
-
-    def restart_early(self, state: ParkingState, x: int) -> None:
-        worker = state.worker(x)
-        rank, history = rank_of(worker), history_of(worker)
-        if history in self.offers(state, rank) or not self.mirror_rules.park_early:
             state.workers[x] = None
+
+    def restart(self, state: ParkingState, x: int, action: Restart) -> None:
+        worker = state.worker(x)
+        parks = (
+            action.keep_state is not None
+            and self.writes_stash(state, worker, action.keep_state)
+            and self.is_admitted(state, worker)
+        )
+        self.check_stash(state, worker, parks=parks)
+        if parks:
+            self.check_restart(state, worker)
+            self.begin_parking(state, x)
         else:
-            state.park(rank, Parked(tensors=history))
-            state.change(x, stage="parking")
+            super().restart(state, x, action)
+
+    def writes_stash(self, state: ParkingState, worker: Worker, action: KeepState) -> bool:
+        has_state, is_mirrored = worker.machine.has_state, self.world.mirrored
+        must_stash = self.takeover.must_stash(action, has_state=has_state, is_mirrored=is_mirrored)
+        return must_stash and not self.is_stored(state, worker)
+
+    def is_stored(self, state: ParkingState, worker: Worker) -> bool:
+        return history_of(worker) in self.offers(state, _held_rank(worker))
+
+    def is_admitted(self, state: ParkingState, worker: Worker) -> bool:
+        """Return whether the agent accepts the worker's stash. Replicas without mirrors may share one, and its key."""
+        return self.world.mirrored or not any(
+            other.stage == "parking" and other.machine.shard == worker.machine.shard
+            for _, other in state.live()
+        )
+
+    def begin_parking(self, state: ParkingState, x: int) -> None:
+        worker = state.worker(x)
+        history = history_of(worker)
+        parked = Parked(tensors=history) if self.mirror_rules.index_last else Parked(index=history)
+        state.park(_held_rank(worker), parked)
+        state.change(x, stage="parking")
 
     def finish_parking(self, state: ParkingState, x: int) -> None:
         worker = state.worker(x)
-        state.park(rank_of(worker), Parked(history_of(worker), history_of(worker)))
-        state.exposed -= {rank_of(worker)}
+        state.park(_held_rank(worker), Parked(history_of(worker), history_of(worker)))
+        state.exposed -= {_held_rank(worker)}
         state.workers[x] = None
 
     def offers(self, state: ParkingState, rank: int) -> list[History]:
@@ -189,6 +241,41 @@ class ParkingModel(TransparentMirrorModel):
         super().update(state, x)
         if rank is not None and history_of(state.worker(x)) in self.offers(state, rank):
             state.exposed -= {rank}
+
+    # ---- invariants -----------------------------------------------------------------------------
+
+    def check_early_restart(self, state: ParkingState, x: int, new: Generation) -> None:
+        """Check that the vote would restart the worker too, and that there is a warm-up to overlap with."""
+        step = len(state.worker(x).updates)
+        workers = [state.workers[y] for y in new.ranks]
+        logs = [
+            self.log_state(rank, step, self.reported(other) if other and len(other.updates) == step else 0)
+            for rank, other in enumerate(workers)
+        ]
+        if x not in new.ranks or new.rank_of(x) not in compute_replay_plan(logs, self.members).restart:
+            state.bad = f"w{x} restarts early although the vote would not restart it"
+        elif all(other and other.stage != "warm" for other in workers):
+            state.bad = f"w{x} restarts early although no rank warms up"
+
+    def check_stash(self, state: ParkingState, worker: Worker, *, parks: bool) -> None:
+        """Check that a rank relies on a replica if and only if it has no mirror and the replica goes on training."""
+        x, number = worker.machine.worker, number_of(worker)
+        plan = self.replay_plan(state, number, self.target_step(state, number))
+        replica_ranks = {
+            rank_of(other)
+            for other in self._holders(state, rank_of(worker))
+            if other is not worker and number_of(other) == number and history_of(other) == history_of(worker)
+        }
+        replica_stays = bool(replica_ranks - {None, *(plan.restart if plan else ())})
+        relies_on_replica = (
+            not parks and not self.is_stored(state, worker) and self.is_admitted(state, worker)
+        )
+        if replica_stays and parks and not self.world.mirrored:
+            state.bad = f"w{x} stashes although a replica stays"
+        if replica_stays and relies_on_replica and self.world.mirrored:
+            state.bad = f"w{x} leaves the tensors that only its mirror had to a replica"
+        if not replica_stays and relies_on_replica and None in replica_ranks:
+            state.bad = f"w{x} leaves its shard to a donor, whose node may be about to go"
 
     def check_loss(self, state: ParkingState, number: int, target: int | None) -> None:
         if not state.last_copy_lost:

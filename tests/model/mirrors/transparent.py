@@ -10,14 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from types import ModuleType
 
-from keepstep.core.types import Course, Lineage, Vote
-from keepstep.core.worker.phase import WorkerPhase as P
+from keepstep.core.types import Lineage, Vote
+from keepstep.core.worker import takeover
+from keepstep.core.worker.events import RebuildState
 from tests.model.mirrors.model import TO_LOOK_UP
 from tests.model.mirrors.store import History, Store
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.model import Option, TransparentModel
-from tests.model.transparent.world import State, Worker, World
+from tests.model.transparent.world import Rules, State, Worker, World
 from tests.model.world import lineage_of
 
 
@@ -25,6 +27,7 @@ from tests.model.world import lineage_of
 class TransparentMirrorRules:
     """The rules of the commit point. A mutant disables one."""
 
+    takeover: ModuleType = takeover  # the production rules, or a copy from `mutation`
     check_record: bool = True  # offer only lineages whose snapshot exists: a retry replaces it
     log_again: bool = True  # after KEEP, log the gradients under the new lineage
     keep_before: bool = True  # keep the state before the last committed update
@@ -54,8 +57,8 @@ class TransparentMirrorModel(TransparentModel):
     """Generates the states of a transparent job whose ranks are all mirrored."""
 
     def __init__(self, world: World, mirror_rules: TransparentMirrorRules | None = None) -> None:
-        super().__init__(world)
         self.mirror_rules = mirror_rules or TransparentMirrorRules()
+        super().__init__(world, Rules(takeover=self.mirror_rules.takeover))
 
     def empty_state(self) -> MirroredState:
         state = MirroredState(self.world)
@@ -64,8 +67,7 @@ class TransparentMirrorModel(TransparentModel):
 
     def _recovery_thread(self, state: MirroredState, x: int, worker: Worker) -> Iterator[Option]:
         yield from super()._recovery_thread(state, x, worker)
-        plan = worker.machine.recovery_plan
-        if worker.machine.phase is P.RECEIVE and plan is not None and plan.courses[x] is Course.REBUILD:
+        if isinstance(self.state_to_get(state, worker), RebuildState):
             yield f"w{x} restores from its mirror", partial(self.rebuild, x=x)
 
     def store(self, state: MirroredState, x: int) -> None:

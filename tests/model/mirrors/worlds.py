@@ -17,6 +17,7 @@ from tests.model.mirrors.one_queue import OneQueueModel, OneQueueRules, OneQueue
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingWorld
 from tests.model.mirrors.transparent import TransparentMirrorModel, TransparentMirrorRules
 from tests.model.suite import Mutant, Suite
+from tests.model.transparent.mutation import mutated
 from tests.model.transparent.world import World as TransparentWorld
 from tests.model.transparent.worlds import SMALL, UNREPLICATED
 
@@ -61,7 +62,13 @@ QUICK: dict[str, AnyWorld] = {
     "parking: a lost node": NODE_LOSS,
     "direct: replicas, a crash": DIRECT,
     "direct: replicas, a spurious failure": replace(DIRECT, crash=0, flaky=1),
+    "direct: replicas, a crash in the first steps": replace(DIRECT, is_young=True),
     "direct: mirrored shards, a crash": DIRECT_SHARDS,
+    "direct: replicas, migration, a crash": replace(DIRECT, plan=1),
+    "direct: replicas, forced migration": replace(DIRECT, steps=1, crash=0, plan=1, timeout=1),
+    "direct: three mirrored replicas, a lost node": replace(
+        DIRECT_SHARDS, shards="aaa", segment=SMALL.segment, crash=0, nodes=1
+    ),
     "one queue: a spurious failure": ONE_QUEUE,
     "one queue: a crash": replace(ONE_QUEUE, crash=1, flaky=0),
     "blocked: mirrored shards, a crash": BLOCKED_SHARD,
@@ -77,8 +84,7 @@ FULL: dict[str, AnyWorld] = {
     "direct: replicas, a crash, every phase": replace(DIRECT, fine=True),
     "direct: replicas, two crashes": replace(DIRECT, steps=1, crash=2),
     "direct: three replicas, a crash": replace(DIRECT, shards="aaa", steps=1),
-    "direct: replicas, migration, a crash": replace(DIRECT, steps=1, plan=1),
-    "direct: replicas, forced migration": replace(DIRECT, steps=1, crash=0, plan=1, timeout=1),
+    "direct: replicas, forced migration, a crash": replace(DIRECT, steps=1, plan=1, timeout=1),
     "direct: mirrored shards, a lost node": replace(DIRECT_SHARDS, steps=2, crash=0, nodes=1),
     "parking: a lost node and a crash": PARKED_CRASH,
     "parking: a lost node and a spurious failure": replace(NODE_LOSS, steps=1, flaky=1, fine=True),
@@ -114,6 +120,11 @@ def model_of(world: AnyWorld, **options: Any) -> MirrorModel | TransparentMirror
     return model(world, **options)
 
 
+def rules_of(world: AnyWorld, **rules: Any) -> Any:
+    _, kind = _KINDS[type(world)]
+    return kind(**rules)
+
+
 class WithoutStaleLookup(WorkerMachine):
     """Looks its mirror up only if it has no state at all."""
 
@@ -141,12 +152,12 @@ def without_mirror_tag(votes: Sequence[Vote]) -> RecoveryPlan:
     return compute_plan([replace(v, mirrored=tuple(live.get(m.step, m) for m in v.mirrored)) for v in votes])
 
 
-def _without(world: Any, expected: str, **rules: bool) -> Mutant:
-    _, kind = _KINDS[type(world)]
-    return Mutant(world=world, expected=expected, options={"mirror_rules": kind(**rules)})
+def _without(world: Any, expected: str, **rules: Any) -> Mutant:
+    return Mutant(world=world, expected=expected, options={"mirror_rules": rules_of(world, **rules)})
 
 
 UNREACHABLE, LOST = "the mirrors do not reach", "is lost although every rank was covered"
+NO_STASH = mutated("after_agreement: own.receives = True")  # as if the rank had no state to keep
 MUTANTS = {
     "acknowledge": _without(TWO, UNREACHABLE, acknowledge=False),
     "report": _without(MISSED, UNREACHABLE, report=False),
@@ -168,14 +179,18 @@ MUTANTS = {
     "check record": _without(SHARD_GROUP, "finds no snapshot", check_record=False),
     "log again": _without(ALONE, "is lost although", log_again=False),
     "keep before": _without(ALONE, "is lost although", keep_before=False),
-    "park": _without(NODE_LOSS, "is lost although", park=False),
+    "park": _without(NODE_LOSS, "is lost although", takeover=NO_STASH),
     "report direct": _without(DIRECT, "output of an aborted collective", report_direct=False),
     "abort late": _without(DIRECT, "output of an aborted collective", abort_late=False),
     "one queue: abort early": _without(ONE_QUEUE, "training does not resume", abort_early=False),
     "one queue: await consents": _without(ONE_QUEUE, "output of an aborted collective", await_consents=False),
-    "stash last copy": _without(DIRECT, "is lost although", park=False),
-    "stay in barrier": _without(NODE_LOSS, "is lost although", stay_in_barrier=False),
-    "stash before the vote": _without(DIRECT, "is lost although", park_early=False),
+    "stash last copy": _without(DIRECT, "is lost although", takeover=NO_STASH),
+    "stay in barrier": _without(
+        NODE_LOSS, "is lost although", takeover=mutated("replaced_ranks: has_gradients = False")
+    ),
+    "stash before the vote": _without(
+        DIRECT, "is lost although", takeover=mutated("after_early_stash: is_stored = True")
+    ),
     "read replica": _without(DIRECT, "is lost although", read_replica=False),
     "end blocked": _without(BLOCKED_SHARD, "training does not resume", end_blocked=False),
     "spare last copy": _without(BUSY_LAST_COPY, "is lost although", spare_last_copy=False),

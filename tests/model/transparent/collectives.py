@@ -38,6 +38,7 @@ class Collectives:
     def __init__(self, world: World, rules: Rules | None = None) -> None:
         self.world = world
         self.rules = rules or Rules()
+        self.takeover = self.rules.takeover
         self.ranks = range(len(world.shards))
         width = len(set(world.shards))
         self.members: dict[str, list[int]] = {}
@@ -85,11 +86,16 @@ class Collectives:
         number, step = number_of(worker), len(worker.updates)
         target = self.target_step(state, number)
         plan = self.replay_plan(state, number, target)
-        if plan is None or (plan.restart and self.rules.restart):
+        if plan is None or (
+            number and not isinstance(self.agreed_action(state, worker), self.takeover.Replay)
+        ):
             return None
         return plan if step == target else ReplayPlan({})
 
     def target_step(self, state: State, number: int) -> int:
+        raise NotImplementedError
+
+    def agreed_action(self, state: State, worker: Worker) -> object:
         raise NotImplementedError
 
     def post(self, state: State, worker: Worker) -> None:

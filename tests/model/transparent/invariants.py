@@ -68,6 +68,8 @@ class Invariants(Collectives):
 
     def check_restart(self, state: State, worker: Worker) -> None:
         """Check that one failure takes one spare: only the shard group of a replaced rank restarts with it."""
+        if worker.stage == "warm":
+            state.bad = f"the replacement w{worker.machine.worker} is restarted before it has any state"
         peers = self.members[self.channel["shard", rank_of(worker) or 0]]
         ranks = state.ledger[number_of(worker)].ranks
         was_donor = any(worker.machine.worker in generation.donors for generation in state.ledger)
@@ -75,6 +77,13 @@ class Invariants(Collectives):
             return  # otherwise a source that gets its rank back must resume
         if all(ranks[peer] == peer for peer in peers):
             state.bad = f"w{worker.machine.worker} is restarted although its shard group lost no worker"
+
+    def check_agreement(self, state: State, number: int) -> None:
+        """Check that only replacements get state, since a script that has trained cannot restore a snapshot."""
+        for x, worker in state.live():
+            action = self.agreed_action(state, worker) if number_of(worker) == number else None
+            if isinstance(action, self.takeover.Replay) and action.get_state and worker.stage != "warm":
+                state.bad = f"w{x} gets state although it has trained"
 
     def faults_spent(self, state: State) -> int:
         return sum(getattr(self.world, kind) - state.budget[kind] for kind in ("crash", "flaky", "timeout"))

@@ -1,7 +1,7 @@
 """All interleavings of the threads, the controller and faults in transparent mode, within a world's bounds.
 
-The model runs the production `WorkerMachine`, `compute_plan`, `compute_replay_plan` and rank maps. The
-controller is the same as in model-aware mode, so its crashes and fenced workers are left to that model.
+The model runs the production `WorkerMachine`, `compute_plan`, `compute_replay_plan`, `takeover` and rank maps.
+The controller is the same as in model-aware mode, so its crashes and fenced workers are left to that model.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from keepstep.core.state.generations import (
     vacant_ranks,
 )
 from keepstep.core.types import Generation, Lineage
+from keepstep.core.worker.events import ReceiveState
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
-from tests.model.transparent.collectives import number_of, rank_of
+from tests.model.transparent.collectives import number_of
 from tests.model.transparent.workers import Workers
 from tests.model.transparent.world import Exchange, Record, Rules, State, Worker, World
 
@@ -104,14 +105,14 @@ class TransparentModel(Workers):
         generation = state.ledger[number]
         if machine.phase is P.VOTE and len(state.exchanges[number].votes) == len(generation.members):
             yield f"w{x} learns the recovery plan of g{number}", partial(self.learn, x=x)
-        elif machine.phase is P.RECEIVE:
-            for y in machine.sources:
+        elif isinstance(receive := self.state_to_get(state, worker), ReceiveState):
+            for y in receive.sources:
                 if (source := state.workers[y]) and source.serving and number_of(source) == number:
                     yield f"w{x} restores with the tensors of w{y}", partial(self.restore, x=x, source=y)
-        elif machine.phase in (P.RUN, P.IN_BARRIER) and self.rules.restart:
-            plan = self.replay_plan(state, number, self.target_step(state, number))
-            if plan is not None and rank_of(worker) in plan.restart:
-                yield f"w{x} exits, because its log is trimmed", partial(self.restart, x=x)
+        elif machine.phase in (P.RUN, P.IN_BARRIER, P.RECEIVE):
+            action = self.agreed_action(state, worker)
+            if isinstance(action, self.takeover.Restart):
+                yield f"w{x} exits, because its log is trimmed", partial(self.restart, x=x, action=action)
 
     def _training_thread(self, state: State, x: int, worker: Worker) -> Iterator[Option]:
         phase, step, done = worker.machine.phase, len(worker.updates), len(worker.log)

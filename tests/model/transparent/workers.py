@@ -24,6 +24,8 @@ from keepstep.core.worker.events import (
     WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import WorkerPhase as P
+from keepstep.core.worker.recovery_plan import sources_for
+from keepstep.core.worker.takeover import RankAfterVote, Restart
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.invariants import Invariants
 from tests.model.transparent.world import (
@@ -45,6 +47,7 @@ class Workers(Invariants):
     def __init__(self, world: World, rules: Rules | None = None) -> None:
         super().__init__(world, rules)
         self.machines = Machines()
+        self._agreed_actions: dict[object, object] = {}
 
     def dispatch(self, state: State, x: int, event: WorkerMachineEvent) -> None:
         machine, actions = self.machines.step(state.worker(x).machine, event)
@@ -116,24 +119,57 @@ class Workers(Invariants):
         self.dispatch(state, x, VotesCounted(generation=number, votes=ordered))
         worker = state.worker(x)
         if (rank := rank_of(worker)) is not None:
-            stale = course is Course.KEEP and worker.stale and self.rules.stale_donor
-            if stale or (course in (Course.RECEIVE, Course.REBUILD) and worker.stage != "warm"):
-                self.restart(state, x)
+            action = self.takeover.after_vote(self.facts(state, worker))
+            if isinstance(action, self.takeover.Restart):
+                self.restart(state, x, action)
                 return f"{course}@{plan.target}, so it exits"
-            keeps = course is Course.KEEP or not self.rules.roll_is_empty
             exchange = state.exchanges[number]
             state.exchanges[number] = exchange._replace(
-                logs=exchange.logs | {(rank, keeps * self.reported(worker))}
+                logs=exchange.logs | {(rank, action.keeps_log * self.reported(worker))}
             )
+            self.check_agreement(state, number)
         if course is Course.ROLL and not self.world.fine:
             self.update(state, x)
         return f"{course}@{plan.target}"
+
+    def facts(self, state: State, worker: Worker) -> RankAfterVote:
+        """Return what the recovery thread of a rank gathers after the vote."""
+        x, number = worker.machine.worker, number_of(worker)
+        votes = state.exchanges[number].votes
+        plan = self.decide(votes)
+        return self.takeover.RankAfterVote(
+            worker=x,
+            generation=state.ledger[number],
+            recovery_plan=plan,
+            sources=sources_for(tuple(votes), plan.courses, x),
+            is_replacement=worker.stage == "warm",
+            # The real thread first waits for a roll, whose update ends the stale segment.
+            is_stale=worker.stale and plan.courses[x] is not Course.ROLL,
+        )
+
+    def agreed_action(self, state: State, worker: Worker) -> object:
+        """Return a rank's action once all ranks have sent their log states, and otherwise None."""
+        number = number_of(worker)
+        exchange = state.exchanges[number]
+        if number <= 0 or len(exchange.logs) < len(self.ranks) or rank_of(worker) is None:
+            return None
+        own = (worker.machine.worker, worker.stage == "warm", worker.stale)
+        key = (id(state.ledger[number]), exchange.votes, exchange.logs, own)
+        if key not in self._agreed_actions:
+            plan = self.replay_plan(state, number, self.target_step(state, number))
+            self._agreed_actions[key] = self.takeover.after_agreement(self.facts(state, worker), plan)
+        return self._agreed_actions[key]
+
+    def state_to_get(self, state: State, worker: Worker) -> object:
+        """Return the `ReceiveState` or `RebuildState` that a replacement executes now, or None."""
+        action = self.agreed_action(state, worker) if worker.machine.phase is P.RECEIVE else None
+        return action.get_state if isinstance(action, self.takeover.Replay) else None
 
     def reported(self, worker: Worker) -> int:
         """Return the number of completed collectives that the worker's log reports."""
         return len(worker.log)
 
-    def restart(self, state: State, x: int) -> None:
+    def restart(self, state: State, x: int, action: Restart) -> None:
         self.check_restart(state, state.worker(x))
         state.workers[x] = None
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 import copy
 from collections import deque
 from dataclasses import dataclass
+from types import ModuleType
 from typing import NamedTuple
 
 from keepstep.core.types import Generation, Vote
+from keepstep.core.worker import takeover
 from keepstep.core.worker.events import WorkerAction, WorkerMachineEvent
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.phase import WorkerPhase
 
 # A contribution is the number of its worker, so a replacement never reproduces that of the lost worker.
 Result = tuple[int, ...]
@@ -58,12 +61,11 @@ class World:
 class Rules:
     """The rules of the driver and the collective log. A mutant disables one."""
 
+    takeover: ModuleType = takeover  # the production rules, or a copy from `mutation`
     serve: bool = True  # serve a result that any member has, instead of repeating the collective
     repeat: bool = True  # contribute again to completed entries that another member lacks
     scratch: bool = True  # discard the result of such a repetition
     keep_log: bool = True  # drop the log only after the barrier
-    roll_is_empty: bool = True  # a rank that rolls reports an empty log
-    restart: bool = True  # restart the ranks in `ReplayPlan.restart`
     trim_late: bool = True  # keep the newest completed entry of a trimmed channel
     in_order: bool = True  # start an entry only when the previous one of its channel is complete
     store_again: bool = True  # after KEEP, store the snapshot under the new lineage
@@ -75,7 +77,6 @@ class Rules:
     exit_barrier: bool = True
     release: bool = True  # the first rank to pass the exit barrier releases the others
     hold_source: bool = True  # a migration source does not start its next segment
-    stale_donor: bool = True  # a donor that had started its segment never takes its rank back
 
 
 class Machines:
@@ -106,7 +107,7 @@ class Machines:
 
     def _intern(self, machine: WorkerMachine) -> WorkerMachine:
         # Votes and the plan matter only until the worker has acted on them.
-        settled = machine.phase.name not in ("ROLL", "RECEIVE")
+        settled = machine.phase not in (WorkerPhase.ROLLING_FORWARD, WorkerPhase.RECEIVE)
         ignored = ("_history", "_ahead", *(("_votes", "recovery_plan") if settled else ()))
         key = repr([value for name, value in vars(machine).items() if name not in ignored])
         return self._states.setdefault(key, machine)
@@ -136,6 +137,8 @@ class Worker(NamedTuple):
     is_script_held: bool = False  # for good, before an early abort
     serving: bool = False
     stale: bool = False  # it has voted as a donor from within a segment
+    settled: int | None = None  # the last generation in which it could train, if the model has early restarts
+    knows_sets: bool = True  # the replica sets
 
 
 class Post(NamedTuple):
@@ -153,6 +156,7 @@ class Exchange(NamedTuple):
     votes: frozenset[Vote] = frozenset()
     logs: frozenset[tuple[int, int]] = frozenset()  # (rank, completed collectives)
     posts: frozenset[Post] = frozenset()
+    has_sets: bool = False  # a member has published the replica sets
 
 
 class State:

@@ -7,6 +7,7 @@ from typing import Any
 
 from tests.model.suite import Mutant, Suite
 from tests.model.transparent.model import TransparentModel
+from tests.model.transparent.mutation import mutated
 from tests.model.transparent.world import ONE_BUCKET, SHARDED, TWO_BUCKETS, Collective, Rules, World
 
 DDP = World(shards="aa", segment=TWO_BUCKETS)
@@ -50,8 +51,14 @@ MUTANTS = {
     "repeat": _without(replace(SMALL, crash=1), STUCK, repeat=False),
     "scratch": _without(SCATTER, "had seen changed", scratch=False),
     "keep log": _without(replace(SMALL, crash=1), STUCK, keep_log=False),
-    "roll is empty": _without(replace(SMALL, steps=2, flaky=1), STUCK, roll_is_empty=False),
-    "restart": _without(replace(MESH, crash=1), STUCK, restart=False),
+    "roll is empty": _without(
+        replace(SMALL, steps=2, flaky=1),
+        STUCK,
+        takeover=mutated("after_vote: own.course is Course.KEEP #2 = True"),
+    ),
+    "restart": _without(
+        replace(MESH, crash=1), STUCK, takeover=mutated("after_agreement: own.rank in plan.restart = False")
+    ),
     "trim late": _without(replace(UNREPLICATED, flaky=1), "lost no worker", trim_late=False),
     "in order": _without(replace(UNREPLICATED, flaky=1), "lost no worker", in_order=False),
     "store again": _without(replace(SMALL, crash=1, flaky=1), NO_SNAPSHOT, store_again=False),
@@ -64,7 +71,9 @@ MUTANTS = {
     "release": _without(replace(SMALL, crash=1), STUCK, release=False),
     "hold source": _without(replace(SMALL, plan=1), "its target also runs", hold_source=False),
     "stale donor": _without(
-        replace(SMALL, plan=1, timeout=1, crash=1), "saw different results", stale_donor=False
+        replace(SMALL, plan=1, timeout=1, crash=1),
+        "saw different results",
+        takeover=mutated("after_vote: own.is_stale = False"),
     ),
 }
 SUITE = Suite(TransparentModel, QUICK, FULL, MUTANTS)

@@ -1,0 +1,114 @@
+"""Breaking any condition of `core/worker/takeover.py` must violate an invariant of the transparent models."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.model.explore import Model, explore
+from tests.model.mirrors import worlds as mirrors
+from tests.model.transparent import worlds as transparent
+from tests.model.transparent.mutation import mutant_names, mutated
+from tests.model.transparent.world import Rules
+
+# These are quick worlds, so `test_model.py` shows that the original satisfies all invariants in them.
+CRASH = "direct: replicas, a crash"
+SPURIOUS = "direct: replicas, a spurious failure"
+MIGRATION = "direct: replicas, migration, a crash"
+FORCED = "direct: replicas, forced migration"
+STALE_SOURCE = "transparent: forced migration, a crash"
+OLD_SOURCE = "transparent mirrors: one rank, migration, a crash"
+LOGGED = "transparent: three replicas, a crash"
+
+LOST = "is lost although"
+STUCK = "training does not resume"
+WAITS = "must wait for the warm-up"
+NEEDLESS_RESTART = "although the vote would not restart it"
+NO_WARM_UP = "although no rank warms up"
+NEEDLESS_STASH = "stashes although a replica stays"
+HAS_TRAINED = "gets state although it has trained"
+ABORTED = "output of an aborted collective"
+DIVERGES = "saw different results"
+
+# The world in which each mutant fails, and its violation.
+FAILURES = {
+    "replaced_ranks: settled is None = True": (CRASH, WAITS),
+    "replaced_ranks: generation.donors = False": (FORCED, NEEDLESS_RESTART),
+    "replaced_ranks: generation.donors = True": (CRASH, WAITS),
+    "replaced_ranks: has_gradients = False": ("parking: a lost node", LOST),
+    "replaced_ranks: has_gradients = True": (CRASH, WAITS),
+    "replaced_ranks: needs_mirror = True": (CRASH, WAITS),
+    "replaced_ranks: is_stale = True": (CRASH, WAITS),
+    "replaced_ranks: generation.ranks[rank] not in settled.donors = False": (CRASH, WAITS),
+    "replaced_ranks: generation.ranks[rank] not in settled.donors = True": (MIGRATION, NO_WARM_UP),
+    "before_vote: replaced = False": (CRASH, WAITS),
+    "before_vote: replaced = True": (SPURIOUS, NO_WARM_UP),
+    "before_vote: must_restart(replaced) = False": (CRASH, WAITS),
+    "before_vote: must_restart(replaced) = True": (CRASH, NEEDLESS_RESTART),
+    "before_vote: snapshot_has_sets() = False": (CRASH, WAITS),
+    "before_vote: snapshot_has_sets() = True": ("direct: replicas, a crash in the first steps", LOST),
+    "before_vote: replica_stays = True": (CRASH, WAITS),
+    "after_early_stash: is_stored = False": (CRASH, WAITS),
+    "after_early_stash: is_stored = True": (CRASH, LOST),
+    "after_vote: own.receives = False": (OLD_SOURCE, HAS_TRAINED),
+    "after_vote: own.receives = True": (CRASH, LOST),
+    "after_vote: own.is_replacement = False": (LOGGED, "is restarted before it has any state"),
+    "after_vote: own.is_replacement = True": (OLD_SOURCE, HAS_TRAINED),
+    "after_vote: own.course is Course.KEEP = False": (STALE_SOURCE, DIVERGES),
+    "after_vote: own.is_stale = False": (STALE_SOURCE, DIVERGES),
+    "after_vote: own.is_stale = True": (LOGGED, "lost no worker"),
+    "after_vote: own.course is Course.KEEP #2 = False": (CRASH, ABORTED),
+    "after_vote: own.course is Course.KEEP #2 = True": ("transparent: migration, a crash", STUCK),
+    "after_agreement: own.rank in plan.restart = False": (CRASH, STUCK),
+    "after_agreement: own.rank in plan.restart = True": (CRASH, LOST),
+    "after_agreement: own.receives = True": (CRASH, LOST),
+    "after_agreement: plan.restart = False": (CRASH, ABORTED),
+    "after_agreement: plan.restart = True": (CRASH, STUCK),
+    "after_agreement: own.receives #2 = False": (CRASH, STUCK),
+    "after_agreement: own.receives #2 = True": (CRASH, HAS_TRAINED),
+    "after_agreement: own.course is Course.REBUILD = False": (CRASH, STUCK),
+    "after_agreement: own.course is Course.REBUILD = True": (LOGGED, STUCK),
+    "must_stash: has_state = False": ("parking: a lost node", LOST),
+    "must_stash: is_mirrored = False": (
+        "direct: three mirrored replicas, a lost node",
+        "only its mirror had",
+    ),
+    "must_stash: is_mirrored = True": (SPURIOUS, NEEDLESS_STASH),
+    "must_stash: action.replica_stays = False": (SPURIOUS, NEEDLESS_STASH),
+    "must_stash: action.replica_stays = True": (SPURIOUS, LOST),
+    "_keep_state: worker in generation.ranks = False": (SPURIOUS, NEEDLESS_STASH),
+    "_keep_state: worker in generation.ranks = True": (FORCED, "leaves its shard to a donor"),
+    "_keep_state: rank not in restart = False": (SPURIOUS, NEEDLESS_STASH),
+    "_keep_state: rank not in restart = True": (CRASH, LOST),
+    "receives: self.course in (Course.RECEIVE, Course.REBUILD) = False": (CRASH, STUCK),
+    "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, LOST),
+}
+# No invariant needs these conditions. `tests/unit/transparent/test_recovery.py` fails without each.
+REDUNDANT = {
+    "replaced_ranks: settled is None = False": "such a worker also needs its mirror, or there is a donor",
+    "replaced_ranks: needs_mirror = False": "a former donor with old state has an empty log, or is stale",
+    "replaced_ranks: is_stale = False": "a stale worker also needs its mirror",
+    "after_vote: own.course is Course.KEEP = True": "a stale worker that rolls is no longer stale",
+    "after_agreement: own.receives = False": "only an unusable log, which the models lack, restarts a replacement",
+    "must_stash: has_state = True": "the other rules keep only state that exists",
+}
+# The models have no tensors that ranks of different shards share. The same unit tests cover this function.
+NOT_MODELED = "state_to_serve: "
+
+
+def broken_model(world: str, mutant: str) -> Model:
+    if world in transparent.QUICK:
+        return transparent.SUITE.model(transparent.QUICK[world], Rules(takeover=mutated(mutant)))
+    rules = mirrors.rules_of(mirrors.QUICK[world], takeover=mutated(mutant))
+    return mirrors.SUITE.model(mirrors.QUICK[world], mirror_rules=rules)
+
+
+def test_every_condition_in_the_source_is_listed_once() -> None:
+    in_source = [name for name in mutant_names() if not name.startswith(NOT_MODELED)]
+    assert sorted([*FAILURES, *REDUNDANT]) == sorted(in_source), "name a world in which each new mutant fails"
+
+
+@pytest.mark.parametrize("mutant", FAILURES)
+def test_broken_condition_violates_an_invariant(mutant: str) -> None:
+    world, expected = FAILURES[mutant]
+    found = explore(broken_model(world, mutant), limit=50_000)
+    assert expected in found.violation, f"{world}: {found}"
