@@ -7,6 +7,7 @@ that it can follow a job for an hour.
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -125,6 +126,7 @@ class Pool:
         self.queue = EventQueue()
         self.slurm = Slurm(self)
         self.controller = None  # None while the job is queued
+        self.inbox = deque()
         self.attempt = 0
         self.labels = {}
         self.user_drains = set()
@@ -287,6 +289,7 @@ class Pool:
 
     def _start_controller(self, controller):
         self.controller = controller
+        self.inbox = deque()
         record = record_module.ExclusionRecord(self.directory)
         self.exclusions = controller_exclusions.ExclusionSync(record, "demo", self._send_later, self._log)
         for machine in self.machines.values():
@@ -306,11 +309,19 @@ class Pool:
         self.queue.after(after_s, lambda: self.controller is controller and callback())
 
     def _send_later(self, event):
-        self._later(partial(self._send, event), after_s=0.0)
+        self.inbox.append(event)
+        self._later(self._deliver, after_s=0.0)
 
     def _send(self, event):
-        if self.controller is None:
-            return
+        self.inbox.append(event)
+        self._deliver()
+
+    def _deliver(self):
+        """The real controller has one queue, so no event overtakes another."""
+        while self.controller is not None and self.inbox:
+            self._step(self.inbox.popleft())
+
+    def _step(self, event):
         for action in self.controller.step(event, self.queue.now_s):
             self._execute(action)
         if self.controller is not None:

@@ -109,7 +109,7 @@ class IsolatedJob(Job):
     def assert_equals_torchrun(self, *script: str, incidents: int) -> None:
         (self.folder / "hurry").touch()
         assert not any(self.exit_codes()), self.output
-        assert f": {incidents} incident{'s' * (incidents > 1)}, 0 steps lost" in self.output, self.output
+        assert f", {incidents} incident{'s' * (incidents > 1)}, 0 steps lost" in self.output, self.output
         results = [self.folder / f"result-{rank}" for rank in range(2)]
         found = [path.read_text() for path in results]
         torchrun = (
