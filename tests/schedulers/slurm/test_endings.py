@@ -144,4 +144,7 @@ def test_agent_gets_a_signal_that_slurm_sends_only_to_its_task(lab: Slurm, folde
     wait_for_ranks(job, 0, 1)
     [agent] = processes_on(lab, "n1", "agent")
     agent.parents()[0].terminate()  # as proctrack/cgroup does
-    job.wait_for(lambda: "n1 has left the job after SIGTERM" in job.output(), "the agent's exit")
+    # The agent stops the only rank, which ends the job. It may hear of that end before it has left.
+    last_lines = ("n1 has left the job after SIGTERM", "job demo has ended with exit code 143")
+    job.wait_for(lambda: any(line in job.output() for line in last_lines), "the agent's exit")
+    assert "SIGTERM: this node is leaving the job" in job.output()
