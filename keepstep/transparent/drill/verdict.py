@@ -27,8 +27,10 @@ _MEASUREMENT = re.compile(
     r"|speed|throughput|[tm]flops|mfu|mem(ory)?|rss)s?($|[^a-z])"
 )
 # The same for tensors and arrays, where `time` and `memory` may well belong to the model.
+# Gymnasium's statistics wrappers read the clock into the array `episode_start_times`.
 _TIMINGS = re.compile(
-    r"(^|[^a-z])(elapsed|duration|latenc(y|ie)|timing|throughput|(step|iter|batch|data)_?time)s?($|[^a-z])"
+    r"(^|[^a-z])(elapsed|duration|latenc(y|ie)|timing|throughput|(step|iter|batch|data|episode_start)_?time)s?"
+    r"($|[^a-z])"
 )
 # A meter has the name, and keeps its readings in an attribute: `meters['train/time'].history`.
 _METER_NAME = re.compile(r"([A-Za-z_]\w*)(?:'\])?\.\w+$")

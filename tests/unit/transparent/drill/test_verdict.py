@@ -79,3 +79,11 @@ def test_counters_positions_and_generators_matter(left, right):
 def test_array_in_a_meter_is_judged_by_the_name_of_the_meter(name, is_timing):
     left, right = ({name: types.SimpleNamespace(history=np.full(3, value))} for value in (0.1, 0.2))
     assert (True in verdicts(left, right)) != is_timing
+
+
+@pytest.mark.parametrize(
+    ("name", "is_timing"), [("episode_start_times", True), ("episode_returns", False), ("start_times", False)]
+)
+def test_only_the_clock_readings_in_gymnasiums_episode_statistics_may_differ(name, is_timing):
+    left, right = ([types.SimpleNamespace(**{name: np.full(1, value, np.float32)})] for value in (0.1, 0.2))
+    assert (True in verdicts(left, right)) != is_timing
