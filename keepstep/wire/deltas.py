@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from keepstep.core.actions import Announce
-from keepstep.core.state.generations import changed_ranks
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.wire.messages import AnnounceChange

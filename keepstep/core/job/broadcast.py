@@ -13,7 +13,8 @@ from dataclasses import replace
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 from keepstep.core.job.protection import placement
 from keepstep.core.job.protection.mirrors import decision_pending, update_mirrors
-from keepstep.core.state.generations import changed_ranks, generation_to_body
+from keepstep.core.ranks import changed_ranks
+from keepstep.core.state.generations import generation_to_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation

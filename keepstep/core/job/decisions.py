@@ -57,8 +57,9 @@ from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exi
 from keepstep.core.job.sizes import smaller_size
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.job.waiting import wait_for, waiting_deadlines
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.checkpoints import LastSave
-from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
+from keepstep.core.state.generations import replacement_generation, vacant_ranks
 from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import GROUP_SETUP_FAILED

@@ -6,15 +6,11 @@ Fencing is implicit: a worker that has left the membership never rejoins it.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from itertools import compress, count
-from operator import ne
 from typing import Any
 
 from keepstep.core.checkpoints.types import StoredCheckpoint
+from keepstep.core.ranks import ranks_of
 from keepstep.core.types import Generation, OwnSavesSince
-
-# Only one or two of tens of thousands of ranks change, so compare whole chunks before single ranks.
-CHUNK_RANKS = 256
 
 
 def fresh_generation(
@@ -34,26 +30,6 @@ def fresh_generation(
         start_step=checkpoint.step if checkpoint else 0,
         own_saves_since=own_saves_since,
     )
-
-
-def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
-    """Return the ranks that `workers` run, in order. `ranks` lists the worker of each rank."""
-    wanted, found = frozenset(workers), list[int]()
-    for start in range(0, len(ranks) if wanted else 0, CHUNK_RANKS):
-        some = ranks[start : start + CHUNK_RANKS]
-        if not wanted.isdisjoint(some):
-            found += compress(count(start), map(wanted.__contains__, some))
-    return found
-
-
-def changed_ranks(before: Sequence[int | None], after: Sequence[int]) -> list[int]:
-    """Return the ranks whose worker differs between two assignments of the same size."""
-    found = list[int]()
-    for start in range(0, len(after), CHUNK_RANKS):
-        old, new = before[start : start + CHUNK_RANKS], after[start : start + CHUNK_RANKS]
-        if old != new:
-            found += compress(count(start), map(ne, old, new))
-    return found
 
 
 def vacant_ranks(newest: Generation, gone: Collection[int], retired: Collection[int] = ()) -> tuple[int, ...]:

@@ -27,13 +27,13 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory, StorageOutage
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.exclusions import Exclusions, machine_of
-from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
-from keepstep.core.state.generations import changed_ranks
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.core.worker.events import RebuildState, ReceiveState, ServeState
 from keepstep.core.worker.replay_plan import ReplayPlan

@@ -15,7 +15,7 @@ from keepstep.core.events import AgentJoined, MirrorChanged
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
-from keepstep.core.state.generations import changed_ranks
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import MirrorState
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState

@@ -11,7 +11,7 @@ from benchmarks.support.core_timing import core_decisions
 from keepstep.core.actions import Probe
 from keepstep.core.events import AgentDisconnected, AgentJoined
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.state.generations import changed_ranks, ranks_of
+from keepstep.core.ranks import changed_ranks, ranks_of
 from keepstep.core.state.job_state import RankIndex
 from keepstep.core.state.membership import Worker
 from tests.support.work import WorkCounter, lines_run
