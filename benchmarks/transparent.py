@@ -3,10 +3,13 @@
 The same script runs under torchrun and under `keepstep run` with one spare. The two jobs take turns step by step, so
 that a change in the machine's speed affects both. All their threads use SCHED_BATCH, which Keepstep would otherwise
 apply to gloo's threads alone. Rank 1 of each job is then killed halfway between two checkpoints.
+
+`--only FIGURE` measures and prints one of the figures in `SEPARATE_FIGURES`.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import statistics
 import sys
@@ -28,6 +31,7 @@ SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
 DRILL_PAUSE_S = 3.0  # a drill yields to the ranks, which use both cores
 SPARE_TIMEOUT_S = 300.0
+KILLS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +138,26 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
     }
 
 
+def trainer_recovery(folder: Path, *, quick: bool) -> dict[str, float]:
+    """Return the median time from a kill in the middle of a step to the next new step, in steps.
+
+    The unit is the faster of the two steps before each kill, since a checkpoint or a drill may have delayed one.
+    """
+    size = QUICK if quick else FULL
+    recoveries = []
+    with stepped_job(folder / "kills", size.launcher, size.arguments()) as job:
+        settle(job, size)
+        for _ in range(KILLS):
+            wait_for_spare(job)
+            step_s = min(job.advance(), job.advance())
+            if job.step % SAVE_STEPS == 0:  # the next step begins by writing a checkpoint
+                job.advance()
+            recovery_s = job.advance(kill_after_s=step_s / 2)
+            print(f"step {job.step}: recovered in {recovery_s:.1f} s, a step took {step_s:.2f} s", flush=True)
+            recoveries.append(recovery_s / step_s)
+    return {"trainer_recovery_steps": statistics.median(recoveries)}
+
+
 def variant_snapshot_ms(folder: Path, size: Size, arguments: list[str]) -> float:
     """Return the snapshot time of the job with `arguments`.
 
@@ -180,7 +204,10 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     return figures
 
 
-def main(options: Options) -> None:
+SEPARATE_FIGURES = {"trainer_recovery_steps": trainer_recovery}
+
+
+def main(options: Options, only: str | None) -> None:
     schedule_equally()
     os.environ["OMP_NUM_THREADS"] = "1"
     # Otherwise torchrun's restarted ranks may read their predecessors' gloo addresses from its store.
@@ -189,6 +216,10 @@ def main(options: Options) -> None:
     lengths = STEP_LENGTHS[:1] if options.quick else STEP_LENGTHS
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
+        if only is not None:
+            figures = SEPARATE_FIGURES[only](folder, quick=options.quick)
+            print(table(("figure", "value"), list(figures.items())))
+            return
         figures = compare(folder, size)
         for figure, arguments in (
             ("snapshot_ms", size.arguments()),
@@ -201,6 +232,8 @@ def main(options: Options) -> None:
             figures |= gpt_steps(folder, size, length)
         if not options.quick:
             figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
+            for measure in SEPARATE_FIGURES.values():
+                figures |= measure(folder, quick=False)
         figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)
@@ -211,4 +244,7 @@ def main(options: Options) -> None:
 
 
 if __name__ == "__main__":
-    start(main, __doc__)
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--only", choices=SEPARATE_FIGURES)
+    selection, sys.argv[1:] = parser.parse_known_args()
+    start(lambda options: main(options, selection.only), __doc__)
