@@ -246,7 +246,7 @@ class Replicator:
         eligible = [name for name in connected if self._ineligible.get(name, (now_s,))[0] <= now_s]
         voters = quorum.next_voters(self._choose_followers(eligible), connected, gone)
         if voters is None:
-            if not gone:
+            if all(follower in connected for follower in quorum.followers):
                 self._log_availability(eligible)
             return
         for newcomer in {*voters} - {*self.quorum.seats}:

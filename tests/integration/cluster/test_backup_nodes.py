@@ -23,6 +23,8 @@ def test_node_lost_with_one_of_its_backup_nodes_is_restored_exactly(references: 
         job.wait_for_spares(["hot", "hot"])
         permit(tmp_path, 12)
         job.wait_for_step(11)
+        # Followers are added one at a time, and with fewer the controller would lose its majority.
+        job.wait_until(lambda: len(job.status()["deputies"]) == 4, 60, "four followers")
         row = replicas_of(job.run)["ranks"][1]
         first, second = row["backup_nodes"]
         assert len({row["node"], first, second}) == 3

@@ -251,6 +251,18 @@ def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
     run(work())
 
 
+def test_followers_that_are_lost_at_once_are_not_announced(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "FOLLOWER_TIMEOUT_S", 60.0)
+    job.replicator.quorum.set_voters((FIRST_VOTER, "a", "b"), 0)
+    job.away = {"a", "b"}
+    monkeypatch.setattr(module, "choose_followers", lambda *nodes: ["a", "b"])
+    run(job.replicator._update_membership())
+    assert job.logs == []
+    job.away = set()
+    run(job.replicator._update_membership())
+    assert job.logs == ["if this controller fails, a or b will take over the job"]
+
+
 def test_job_that_never_had_failover_says_why(job: Job) -> None:
     async def work() -> None:
         job.full, job.away = {"a"}, {"b"}
