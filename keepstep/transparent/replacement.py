@@ -1,13 +1,9 @@
-"""Turns a spare into a rank: it warms up, joins the generation, restores the snapshot and receives the tensors.
-
-The training thread warms up and restores. The recovery thread votes, names the snapshot and receives the tensors from a
-replica, or has them rebuilt from the rank's mirror.
-"""
+"""`Replacement`: the live job as the source of a takeover, whose phases and threads `sequence.py` describes."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from torch.optim import Optimizer
@@ -16,22 +12,23 @@ from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
-from keepstep.transparent import launch, loaders, sandbox
-from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent import sandbox
+from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
-from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.migration import TransparentMigrationTarget
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
+from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.tensors.rebuild import exceeds_replica
-from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.transparent.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.worker.session.recovery_steps import report_inexact, report_received
@@ -39,7 +36,7 @@ from keepstep.worker.session.recovery_steps import report_inexact, report_receiv
 MAX_LISTED = 3
 
 
-class Replacement:
+class Replacement(StateSource):
     """A worker that takes over `rank`. `on_restored` gets the record, once the worker holds all its state."""
 
     def __init__(
@@ -60,16 +57,16 @@ class Replacement:
         self._rank = rank
         self._on_restored = on_restored
         self._migration = TransparentMigrationTarget(session, rank) if session.prepare is not None else None
-        self._warm_up = WarmUp(script)
-        self._newest = self._fetch(None)  # its step may never be committed
-        # The record that the recovery plan names, by lineage.
-        self._planned: tuple[str, CommitRecord] | None = None
-        self._restored = False
-        self._inexact_reason = ""
+        # The newest record guides the warm-up, although its step may never be committed.
+        self.record = self._fetch(None)
+        self._loaded_history = self.record.route.files
+        # The recovery thread sets these two, and the training thread `_is_heap_restored`, under the session's lock.
+        self._planned_lineage: str | None = None
+        self._planned_record: CommitRecord | None = None
+        self._is_heap_restored = False
         recovery.receiver = self
-        script.tensors.restore.learn_replicas(self._newest.state.tensors)
-        sandbox.load_history(self._newest.route.files)
-        script.collectives.load_results(self._newest.route.setup_results)
+        script.tensors.restore.learn_replicas(self.record.state.tensors)
+        sandbox.load_history(self._loaded_history)
 
     def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
@@ -83,92 +80,70 @@ class Replacement:
 
     # ---- the training thread --------------------------------------------------------------------
 
-    def at_commit_point(self, point: CommitPoint) -> Restored | None:
-        """Continue the warm-up, or end it. Returns None if the script must apply its update as usual."""
-        try:
-            self._warm_up.arrive(point)
-            if not self._session.joined and not self._is_near(self._newest):
-                return self._warm_up.continue_towards(point, self._newest)
-            record = self._planned_record()
-            if self._warm_up.obstacles(record.state):
-                return self._warm_up.continue_towards(point, record)
-            return self._take_over(point, record)
-        except RestoreError as error:
-            self._session.exit_if_storage_failed(error)
-            self.fail(str(error))
-
-    def _is_near(self, record: CommitRecord) -> bool:
-        """Return whether going further might pass the record before `record`, which the plan may name instead."""
-        if not self._warm_up.obstacles(record.state):
-            return True
-        waypoint = self._warm_up.next_waypoint(record)
-        return waypoint is not None and waypoint.start.step == record.state.step - 1
-
-    def _planned_record(self) -> CommitRecord:
-        """Join the job if necessary, and wait for the recovery plan."""
+    def choose_record(self, point: CommitPoint, captured: Captured, warm_up: WarmUp) -> None:
+        """Join the job as late as possible, and take the record that the recovery plan names."""
         session = self._session
         if not session.joined:
+            # The plan may name the record before the newest, which a longer warm-up could pass.
+            if not warm_up.is_within_one_step(self.record):
+                return
             if self._migration is not None:
                 self._migration.await_switch()
             self._recovery.start()
             session.groups.set_state(aborted=True)
             session.join()
-        self._wait_for(lambda: self._planned is not None)
-        assert self._planned is not None
-        return self._planned[1]
+        self._wait_for(lambda: self._planned_record is not None)
+        assert self._planned_record is not None
+        self.record = self._planned_record
 
-    def _take_over(self, point: CommitPoint, record: CommitRecord) -> Restored:
-        session = self._session
-        if record.route.files != self._newest.route.files:  # a migration's source has gone on importing
-            sandbox.load_history(record.route.files)
-        other_inputs = list_reasons(
-            sandbox.input_differences(self._rank, record.route.held_files), MAX_LISTED
-        )
-        session.exit_if_sandbox_is_damaged()
-        notices = sandbox.leave()
-        process_inputs().continue_recording(History.decode(record.route.files).started_ns)
-        interception.install()
-        launch.end_warm_up()
-        for notice in notices:
-            session.log(notice)
+    def end_warm_up(self) -> None:
+        route = self.record.route
+        if route.files != self._loaded_history:  # a migration's source has gone on importing
+            sandbox.load_history(route.files)
+        if other_inputs := sandbox.input_differences(self._rank, route.held_files):
+            self.mark_inexact(list_reasons(other_inputs, MAX_LISTED))
+        leave_sandbox(self._session)
+        process_inputs().continue_recording(History.decode(route.files).started_ns)
         # This precedes the restore, in which an external resource may look at what its database holds.
-        reasons: list[str] = []
-        undo_changes(SegmentJournal.decode(record.journal), reasons.append)
-        restored = self._warm_up.restore(point, record.state)
-        self._inexact_reason = "; ".join(filter(None, (other_inputs, *reasons, restored.inexact_reason)))
+        undo_changes(SegmentJournal.decode(self.record.journal), self.mark_inexact)
+
+    def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
+        """Let the recovery thread get the tensors, and carry out any rebuild that it requests."""
+        session = self._session
         self._script.collectives.go_live()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)
-            session.warming_up, self._restored = False, True
+            session.warming_up = False
+            self._is_heap_restored = True
             session.lock.notify_all()
-        if self._await_tensors():
-            return dataclasses.replace(restored, update_due=True)
-        self._resume(point.optimizer)
-        return restored
-
-    def after_update(self, optimizer: Optimizer) -> None:
-        """End a commit point whose update was due after the restore."""
-        self._rebuilder.after_update(optimizer)
-        self._wait_for(lambda: self._recovery.receiver is None)
-        self._resume(optimizer)
-
-    def _await_tensors(self) -> bool:
-        """Wait for a replica's tensors, or rebuild them from the mirror. Returns whether the update is due."""
-        rebuilder = self._rebuilder
         while True:
-            self._wait_for(lambda: self._recovery.receiver is None or rebuilder.requested is not None)
+            self._wait_for(lambda: self._recovery.receiver is None or self._rebuilder.requested is not None)
             if self._recovery.receiver is None:
-                return False
-            if rebuilder.before_update():
-                return True
+                return None
+            if (mirror := self._rebuilder.before_update()) is not None:
+                return mirror
 
-    def _resume(self, optimizer: Optimizer) -> None:
-        assert self._planned is not None
-        report_inexact(
-            self._session, "; ".join(filter(None, (self._inexact_reason, loaders.after_restore())))
-        )
+    @contextlib.contextmanager
+    def completing_update(self) -> Iterator[None]:
+        with self._rebuilder.completing_update():
+            yield
+        self._wait_for(lambda: self._recovery.receiver is None)
+
+    def resume(self, optimizer: Optimizer) -> None:
+        report_inexact(self._session, "; ".join(self._session.inexact.reasons()))
         takeovers.record(self._session)
-        self._on_restored(self._planned[1], optimizer)
+        self._on_restored(self.record, optimizer)
+
+    def mark_inexact(self, reason: str) -> None:
+        self._session.inexact.mark(reason, once=True)
+
+    @contextlib.contextmanager
+    def handling_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except RestoreError as error:
+            self._session.exit_if_storage_failed(error)
+            self.fail(str(error))
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait for the recovery thread, whose own waits have deadlines."""
@@ -188,21 +163,21 @@ class Replacement:
         """Have the plan's snapshot restored, and get its tensors. Returns False if a newer generation intervened."""
         session, lineage = self._session, action.recovery_plan.lineage
         assert lineage is not None
-        if self._planned is None:
-            planned = (lineage.digest, self._fetch(lineage.digest))
-        elif (planned := self._planned)[0] != lineage.digest:
+        if self._planned_lineage not in (None, lineage.digest):
             self.fail("the other ranks have moved to another step", retry=True)
+        record = self._planned_record or self._fetch(lineage.digest)
         with session.lock:
-            self._planned = planned
+            self._planned_lineage = lineage.digest
+            self._planned_record = record
             session.lock.notify_all()
-            session.lock.wait_for(lambda: self._restored or not session.is_current(generation))
+            session.lock.wait_for(lambda: self._is_heap_restored or not session.is_current(generation))
             if not session.is_current(generation):
                 return False
             session.dispatch(CopyStarted())
         try:
             if (result := self._rebuilder.result) is None:
                 # A migration's source has all of its rank's tensors.
-                is_private = not generation.planned and exceeds_replica(planned[1].state.tensors)
+                is_private = not generation.planned and exceeds_replica(record.state.tensors)
                 if isinstance(action, RebuildState) or (is_private and self._rebuilder.reaches(lineage)):
                     result = self._rebuilder.rebuild(lineage)
                 else:
@@ -217,7 +192,6 @@ class Replacement:
                 return False
             session.segment.step = session.machine.step_count
         report_received(session, generation, result)
-        report_inexact(session, "; ".join(session.inexact.reasons()))
         return True
 
     def _fetch(self, lineage: str | None) -> CommitRecord:

@@ -66,7 +66,14 @@ class WarmUp:
         self._step, self._image, self._obstacles = state.step, None, None
         return Restored(loss, inexact_reason=inexact_reason)
 
-    def next_waypoint(self, record: CommitRecord) -> Waypoint | None:
+    def is_within_one_step(self, record: CommitRecord) -> bool:
+        """Return whether `record`, or the commit point before it, can be restored here."""
+        if not self.obstacles(record.state):
+            return True
+        waypoint = self._next_waypoint(record)
+        return waypoint is not None and waypoint.start.step == record.state.step - 1
+
+    def _next_waypoint(self, record: CommitRecord) -> Waypoint | None:
         """Return the earliest waypoint that starts here and brings the script closer to `record`."""
         waypoints = record.route.waypoints
         ahead = [one for one in waypoints if one.start.step not in self._visited]
@@ -80,7 +87,7 @@ class WarmUp:
         Raises:
             RestoreError: If the script does not seem to get any closer to `record`.
         """
-        waypoint = self.waypoint = self.next_waypoint(record)
+        waypoint = self.waypoint = self._next_waypoint(record)
         if waypoint is None or waypoint.start.step in self._visited:
             self._steps_without_waypoint += 1
             if self._steps_without_waypoint > MAX_STEPS_WITHOUT_WAYPOINT:

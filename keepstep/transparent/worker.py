@@ -17,6 +17,7 @@ from keepstep.core.worker.events import Connected
 from keepstep.transparent import compiler_loading, notices, sandbox, script_environment, unprotected
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
+from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.resumption import Resumption, reject_other_mode
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
@@ -26,13 +27,14 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
-from keepstep.transparent.records import RecordCodec, RecordStore
+from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.replacement import Replacement
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.takeover.sequence import Takeover
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored
 from keepstep.wire.shared_memory import Phase
@@ -111,23 +113,24 @@ class TransparentWorker:
             faults=faults,
             progress=progress,
         )
-        self._replacement: Replacement | Resumption | None = None
+        self._source: Replacement | Resumption | None = None
         if stored is not None or not fresh:
             script_environment.keep_own_placement()
             session.warming_up = True
             session.groups.set_state(warming_up=True)
         if stored is not None:
-            self._replacement = Resumption(
-                session, script, recovery, stored, self._saver.observer, self._commits.resume
+            self._source = Resumption(
+                session, script, recovery, stored, self._saver.observer, self._end_takeover
             )
-            if start.own_check is not None:
-                start.own_check.attach(session, collectives)
         elif not fresh:
             rebuilder = TransparentRebuilder(session, tensors, mirror, faults)
-            self._replacement = Replacement(
-                session, script, recovery, rebuilder, codec, self._rank, self._commits.resume
+            self._source = Replacement(
+                session, script, recovery, rebuilder, codec, self._rank, self._end_takeover
             )
-            collectives.on_diverged = self._replacement.fail
+            collectives.on_diverged = self._source.fail
+        self._takeover = None if self._source is None else Takeover(script, self._source)
+        if stored is not None and start.own_check is not None:
+            start.own_check.attach(session, collectives)
 
     def _await_generation(self, progress: LoopProgress) -> Generation | None:
         """Report to the agent and wait for a rank. Returns None in the target of a migration."""
@@ -224,29 +227,28 @@ class TransparentWorker:
                 self._use_gpu(gpu)
             if self._session.live and not self._session.groups.observing:
                 budget_of(gpu).step_ended()
-        if self._replacement is None:
+        if self._takeover is None:
             self._commits.before_update(point)
             return None
         if start.own_check is not None and not start.own_check.at_commit_point(point):
             return None
-        restored = self._replacement.at_commit_point(point)
-        if self._session.live and not (restored and restored.update_due):
-            self._replacement = None
-        return restored
+        return self._takeover.before_update(point)
 
     def after_update(self, optimizer: Optimizer) -> None:
         """End a commit point."""
-        if self._replacement is None:
-            self._commits.after_update(optimizer)
-        elif self._session.live:
-            replacement, self._replacement = self._replacement, None
-            replacement.after_update(optimizer)
+        (self._takeover or self._commits).after_update(optimizer)
+
+    def _end_takeover(
+        self, record: CommitRecord, optimizer: Optimizer, rate_report: RateReport | None = None
+    ) -> None:
+        self._commits.resume(record, optimizer, rate_report)
+        self._source = self._takeover = None
 
     def script_ended(self, *, succeeded: bool) -> None:
         """Wait for the other ranks if the script has succeeded."""
         self._report_notices()
-        if self._replacement is not None:
-            self._replacement.fail(sandbox.why_no_step(), retry=not succeeded)
+        if self._source is not None:
+            self._source.fail(sandbox.why_no_step(), retry=not succeeded)
         if succeeded:
             if self._rank == 0 and self._session.segment.step == self._resumed_step:
                 self._session.log(_NO_PROGRESS)

@@ -1,4 +1,4 @@
-"""Drives the script in a drill: warms up like a replacement, restores the rank's snapshot, and compares."""
+"""`DrillRunner`: takes over a rank from a drill's case, repeats the rank's steps, and compares."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
-from keepstep.transparent import compiler_loading, loaders, sandbox
-from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent import compiler_loading, sandbox
+from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.observable import VALUES, observable_differences
@@ -34,6 +34,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitState, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
+from keepstep.transparent.takeover.sequence import StateSource, Takeover, TakeoverPhase
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire import background
@@ -82,7 +83,7 @@ class DrillSession(TransparentSession):
         return cast(AgentClient, _NoAgent(self._welcome))
 
 
-class DrillRunner:
+class DrillRunner(StateSource):
     """A `ScriptObserver` that repeats steps of `rank`, which serves them at `address`. It ends the process."""
 
     def __init__(
@@ -94,16 +95,17 @@ class DrillRunner:
         self._tls = TlsFiles.from_environment()
         self._began_ns = time.time_ns()
         self._case = self._download(address)
+        self.record = self._case.first
+        self.has_tensors = purpose != case.CACHES
         self._cache_steps_left: int | None = None  # once a drill that fills caches has warmed up
         self._player: Player | None = None  # once the snapshot is restored
-        self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
         self._process_values: verdict.ProcessValues | None = None
         self._in_script = self._met_later_files = False
         self._not_restored: list[Difference] = []
         self._other_inputs: list[str] = []
-        self._step = self._case.first.state.step
+        self._step = self.record.state.step
         log(f"rank {rank} has served commit point {self._step}")
-        with self._guarded():
+        with self.handling_errors():
             session = DrillSession(identity, self._case.welcome)
             if "nccl" in backend.lower() if backend else torch.cuda.is_available():
                 session.device_type = "cuda"
@@ -111,12 +113,11 @@ class DrillRunner:
             torch._dynamo.trace_rules.add("keepstep")
             tensors, collectives = TensorState(session), Collectives(session)
             self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
-            self._warm_up = WarmUp(self._script)
             with contextlib.suppress(Exception):  # a spare reports that
                 compiler_loading.load_compiler()  # as early as a spare, so that the drill covers it
             collectives.on_diverged = self._on_diverged
-            sandbox.load_history(self._case.first.route.files)
-            collectives.load_results(self._case.first.route.setup_results)
+            sandbox.load_history(self.record.route.files)
+            self._takeover = Takeover(self._script, self)
 
     def _download(self, address: str) -> case.Case:
         identity, tls = self._identity, self._tls
@@ -149,27 +150,21 @@ class DrillRunner:
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied."""
-        with self._guarded():
+        if self._takeover.phase is not TakeoverPhase.DONE:
+            return self._takeover.before_update(point)
+        with self.handling_errors():
             if self._cache_steps_left is not None:
                 self._cache_steps_left -= 1
                 if not self._cache_steps_left:
                     self._finish("cached", "")
-                self._warm_up.arrive(point)
+                self._takeover.warm_up.arrive(point)
                 return None
-            if self._player is None:
-                self._warm_up.arrive(point)
-                if self._warm_up.obstacles(self._case.first.state):
-                    return self._warm_up.continue_towards(point, self._case.first)
-                if self._purpose == case.CACHES:
-                    return self._begin_cache_steps(point)
-                if self._case.plan.scope is DrillScope.WARM_UP:
-                    self._finish("warmed_up", self._case.plan.reason or "")
-                return self._restore(point)
+            assert self._player is not None
             self._step += 1
             self._script.collectives.await_tasks()
             captured = self._script.capture(point, self._step)
             if self._step == self._case.last.state.step:
-                with self._guarded(as_replacement=False):
+                with self.handling_errors(as_replacement=False):
                     self._player.check_exhausted()
                     self._compare(captured.state)
             self._script.tensors.before_update(point.optimizer)
@@ -177,15 +172,11 @@ class DrillRunner:
 
     def after_update(self, optimizer: Optimizer) -> None:
         """End a commit point."""
-        if self._player is not None:
-            with self._guarded():
-                self._script.tensors.after_update(optimizer)
-                source, self._rebuilding = self._rebuilding, None
-                if source is not None and (
-                    inexact := source.why_inexact(self._script.tensors.mirroring.mirrored_optimizers())
-                ):
-                    self._finish("failed", inexact)
-                self._finish_if_restore_only()
+        if self._player is None:
+            self._takeover.after_update(optimizer)
+            return
+        with self.handling_errors():
+            self._script.tensors.after_update(optimizer)
 
     def script_ended(self, *, succeeded: bool) -> None:
         """The script must not end before the comparison."""
@@ -203,59 +194,59 @@ class DrillRunner:
         )
         self._finish(outcome.result, outcome.detail)
 
-    # ---- restoring and comparing ----------------------------------------------------------------
+    # ---- the takeover's source ------------------------------------------------------------------
 
-    def _restore(self, point: CommitPoint) -> Restored:
+    def choose_record(self, point: CommitPoint, captured: Captured, warm_up: WarmUp) -> None:
+        """A case has one record to start from."""
+
+    def end_warm_up(self) -> None:
         log("the warm-up has ended")
-        # A verdict about the steps is final, whereas the user can put an input back.
-        self._other_inputs = sandbox.input_differences(self._rank, self._case.first.route.held_files)
+        if not self.has_tensors:
+            # Later steps may compile other code than the first. They run with faked collectives.
+            self._cache_steps_left = SEGMENT_COUNT
+        elif self._case.plan.scope is DrillScope.WARM_UP:
+            self._finish("warmed_up", self._case.plan.reason or "")
+        else:
+            # A verdict about the steps is final, whereas the user can put an input back.
+            self._other_inputs = sandbox.input_differences(self._rank, self.record.route.held_files)
         sandbox.reveal()
-        restored = self._warm_up.restore(point, self._case.first.state)
-        if restored.inexact_reason:
-            self._finish("failed", restored.inexact_reason)
+
+    def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         for (module, name), reason in self._script.heap.abandoned.items():
             self._finish("failed", f"a replacement would lack {module}.{name}: {reason}")
-        with self._guarded(as_replacement=False):
+        with self.handling_errors(as_replacement=False):
             self._check_restore()
+        mirror = None
         if mirror_copy.is_copy(self._case.manifest):
-            self._rebuilding = mirror_copy.source(self._case.manifest, self._case.tensors)
-            self._script.tensors.restore.rebuild(self._rebuilding)
+            mirror = mirror_copy.source(self._case.manifest, self._case.tensors)
+            self._script.tensors.restore.rebuild(mirror)
             log("the tensors are rebuilt from the rank's mirror")
         else:
             self._receive()
         self._case.tensors.clear()
-        if inexact := loaders.after_restore():
-            self._finish("failed", inexact)
-        with self._guarded(as_replacement=False):
+        return mirror
+
+    def resume(self, optimizer: Optimizer) -> None:
+        with self.handling_errors(as_replacement=False):
             self._process_values = verdict.ProcessValues()
         sys.addaudithook(self._on_audit)
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
-        if self._rebuilding is None:
-            self._finish_if_restore_only()
-        return dataclasses.replace(restored, update_due=self._rebuilding is not None)
-
-    def _finish_if_restore_only(self) -> None:
-        """Call when the restore is complete."""
         if self._case.plan.scope is DrillScope.RESTORE:
             detail = self._case.plan.reason or ""
             if self._not_restored:  # only steps could show whether that matters
                 detail += f". Right after the restore, it differs in {verdict.listed(self._not_restored)}"
             self._finish("restored", detail)
 
-    def _begin_cache_steps(self, point: CommitPoint) -> Restored:
-        """Go on from the snapshot with faked collectives, because later steps may compile other code than the first."""
-        log("the warm-up has ended")
-        self._cache_steps_left = SEGMENT_COUNT
-        sandbox.reveal()
-        restored = self._warm_up.restore(point, self._case.first.state, final=False)
-        self._script.collectives.load_results(b"")
-        return restored
+    def mark_inexact(self, reason: str) -> NoReturn:
+        self._finish("failed", reason)
+
+    # ---- comparing ------------------------------------------------------------------------------
 
     def _check_restore(self) -> None:
         """Compare the objects that the heap's own check leaves to their rules, before any step can change them."""
-        found = observable_differences(decode(self._case.first.state.heap), self._script.heap.image())
+        found = observable_differences(decode(self.record.state.heap), self._script.heap.image())
         # The roots differ if the warm-up has imported a module that the rank has not.
         self._not_restored = [one for one in found if len(one.owners) > 1 and verdict.matters(one)]
         _log_differences("right after the restore", self._not_restored)
@@ -342,11 +333,11 @@ class DrillRunner:
             )
         log(f"{result}: {detail}" if detail else result)
         self._reporter.finish(
-            DrillReport(result, detail, self._case.first.state.step, self._case.plan.segment_kinds)
+            DrillReport(result, detail, self.record.state.step, self._case.plan.segment_kinds)
         )
 
     @contextlib.contextmanager
-    def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:
+    def handling_errors(self, *, as_replacement: bool = True) -> Iterator[None]:
         """End the drill on an exception. One in code that no replacement runs says nothing about the rank."""
         self._in_script = False
         try:
@@ -356,7 +347,7 @@ class DrillRunner:
             traceback.print_exc()
             if isinstance(error, RestoreError | RebuildError):
                 source = "its mirror" if isinstance(error, RebuildError) else "its snapshot"
-                detail = f"{source} of step {self._case.first.state.step} cannot be restored: {error}"
+                detail = f"{source} of step {self.record.state.step} cannot be restored: {error}"
                 # A file may have changed since, so that another drill gets further.
                 is_certain = not any(isinstance(cause, OSError) for cause in causes(error))
                 result: DrillOutcome = "unrestorable" if is_certain else "crashed"

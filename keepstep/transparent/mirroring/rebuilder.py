@@ -12,8 +12,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 
-from torch.optim import Optimizer
-
 from keepstep.core.types import Lineage
 from keepstep.errors import ProtectionError
 from keepstep.transparent.mirroring import shared_tensors
@@ -115,8 +113,8 @@ class TransparentRebuilder:
 
     # ---- the training thread --------------------------------------------------------------------
 
-    def before_update(self) -> bool:
-        """Carry out the request. If this returns True, let the script make its update and call `after_update`."""
+    def before_update(self) -> MirrorSource | None:
+        """Carry out the request, and return the mirror. After an error, which the recovery thread gets, return None."""
         with self._session.lock:
             lineage, self.requested = self.requested, None
         assert lineage is not None
@@ -129,19 +127,18 @@ class TransparentRebuilder:
                 self._tensors.restore.rebuild(source)
         except Exception as error:
             self._done.set_exception(error)
-            return False
+            return None
         self._source = source
-        return True
+        return source
 
-    def after_update(self, optimizer: Optimizer) -> None:
-        """Complete the request."""
+    @contextlib.contextmanager
+    def completing_update(self) -> Iterator[None]:
+        """Complete the request once the script has made its update. The recovery thread gets any error."""
         source = self._source
         assert source is not None and source.rebuilt is not None
         self._mirror.adopt(source.rebuilt)
         try:
-            self._tensors.after_update(optimizer)
-            if inexact := source.why_inexact(self._tensors.mirroring.mirrored_optimizers()):
-                self._session.inexact.mark(inexact, once=True)
+            yield
             self._done.set_result(source.result())
         except Exception as error:
             self._done.set_exception(error)

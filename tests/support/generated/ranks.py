@@ -1,6 +1,7 @@
 """Runs a generated script in a child process, with a rank's snapshots, census and warm-up, but without a job."""
 
 import builtins
+import contextlib
 import gc
 import os
 import pickle
@@ -22,7 +23,7 @@ from keepstep.transparent.integrations import catalog
 from keepstep.transparent.problems import InexactRestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
 from keepstep.transparent.snapshot import Heap
-from keepstep.transparent.warmup import WarmUp
+from keepstep.transparent.takeover.sequence import StateSource, Takeover
 from tests.unit.transparent.snapshot.driver import InlineStorages
 
 TIME_LIMIT_S = 100
@@ -62,6 +63,12 @@ def prepare():
     gc.freeze()
 
 
+class _Stack(list):
+    """Stands for `CommitPoint`."""
+
+    optimizer = None
+
+
 class _HeapState:
     """Stands for `ScriptState`. A commit point is a stack."""
 
@@ -82,16 +89,16 @@ class _HeapState:
             return None, str(error)
 
 
-class _Rank:
+class _Rank(StateSource):
     """Takes over from the record `start`, if there is one, and keeps the record of the step `failure`."""
 
     def __init__(self, start, failure):
         self.result = Run()
-        self._start = start
+        self.record = start
         self._failure = failure
         self._step = 0
         self._state = _HeapState()
-        self._warm_up = WarmUp(self._state)
+        self._takeover = None if start is None else Takeover(self._state, self)
         self._routes = RouteTracker(self._state.collectives)
         self._census_reason = ""
         self._census = service.Census(self._state.heap, self._on_census)
@@ -102,24 +109,24 @@ class _Rank:
     def commit(self):
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
         stack = [frame for frame in frames if frame.f_globals is vars(sys.modules["__main__"])][::-1]
-        if self._start is not None:
-            self._take_over(stack)
+        if self._takeover is not None:
+            self._takeover.before_update(_Stack(stack))
         else:
             self._capture(stack)
         self._step += 1
 
-    def _take_over(self, stack):
-        record = self._start
-        self._warm_up.arrive(stack)
-        if self._warm_up.obstacles(record.state):
-            self._warm_up.continue_towards(stack, record)
-            return
-        restored = self._warm_up.restore(stack, record.state)
-        reasons = (restored.inexact_reason, self._state.heap.assumptions.unverified)
-        self.result = self.result._replace(inexact=tuple(filter(None, reasons)))
-        self._start = None
-        self._step = record.state.step
-        self._routes.resume(record)
+    def handling_errors(self):
+        return contextlib.nullcontext()
+
+    def mark_inexact(self, reason):
+        self.result = self.result._replace(inexact=(*self.result.inexact, reason))
+
+    def resume(self, optimizer):
+        if reason := self._state.heap.assumptions.unverified:
+            self.mark_inexact(reason)
+        self._takeover = None
+        self._step = self.record.state.step
+        self._routes.resume(self.record)
         self._census.restored(self._step)
 
     def _capture(self, stack):
