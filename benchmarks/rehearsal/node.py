@@ -26,7 +26,7 @@ from keepstep.agent.workers.environment import worker_environment
 from keepstep.agent.workers.log_files import open_logs
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.process import Process
-from keepstep.transparent.collectives import service
+from keepstep.transparent.collectives import watcher
 from keepstep.transparent.tensors import peers
 from keepstep.wire import codec
 from keepstep.wire.signals import STACKS_SIGNAL
@@ -149,7 +149,7 @@ def _prepare_host(table: ModelTable) -> None:
     stop_signal.defer = _do_nothing
     stop_signal.deliver = _do_nothing
     agent_client.LivenessSockets = _do_nothing
-    service.tolerate_graph_capture = _do_nothing
+    watcher.tolerate_graph_capture = _do_nothing
 
 
 def _do_nothing(*arguments: Any) -> None:

@@ -177,9 +177,9 @@ class SimulatedWorker:
                 self._script_sockets += len(group.ranks) - 1
 
     def _create_communicators(self) -> None:
-        for key in self._collectives._table.specs:
-            self._collectives._await_members(key)
-        link = self._collectives._link
+        for key in self._collectives.issuer.table.specs:
+            self._collectives.groups._await_members(key)
+        link = self._collectives.reconnector.link
         assert link is not None
         for spec in self._used_groups:
             backends.use_for_first_time(link.inners[spec.key], len(spec.ranks))
@@ -201,7 +201,7 @@ class SimulatedWorker:
     def _compute(self) -> None:
         session = self._session
         session.segment.enter(Phase.STEP)
-        self._collectives._log.is_replayable = False  # as after a direct collective
+        self._collectives.issuer.log.is_replayable = False  # as after a direct collective
         fabric = session.fabric
         assert fabric is not None
         if self._reduce(0) == PEER_LOST:

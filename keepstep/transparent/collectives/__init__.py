@@ -1,5 +1,9 @@
-"""Process groups whose collectives stay pending after a failure, and are replayed in the next generation."""
+"""Process groups whose collectives stay pending after a failure, and are replayed in the next generation.
 
-from keepstep.transparent.collectives.service import Collectives, install
+Start with `service.py`, and see README.md. The tests are in `tests/unit/transparent/collectives/`.
+"""
+
+from keepstep.transparent.collectives.group_factory import install
+from keepstep.transparent.collectives.service import Collectives
 
 __all__ = ["Collectives", "install"]

@@ -9,17 +9,13 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
-from keepstep.transparent.collectives.operations.calls import (
-    CollectiveCall,
-    is_replayable,
-    tensors_in,
-)
+from keepstep.transparent.collectives.operations.calls import CollectiveCall, is_replayable
 from keepstep.transparent.collectives.operations.results import WarmupResultCache
 from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all
 from keepstep.transparent.collectives.tap import Tap
 from keepstep.worker.groups import fake_collectives
 from keepstep.worker.groups.cuda_group import RawCall
-from keepstep.worker.groups.work import DoneWork
+from keepstep.worker.groups.work import DoneWork, flattened
 from keepstep.worker.process.error_origin import at_script_line
 
 
@@ -40,7 +36,7 @@ def fake_collective(
     size = group.size()
     rank = group.getRank()
     if not is_replayable(name, arguments):
-        return _FakedWork(tensors_in(arguments[:1]), (rank + 1) % size)
+        return _FakedWork(flattened(arguments[:1]), (rank + 1) % size)
     call = CollectiveCall(name, arguments, options, rank, nccl=group.spec.uses_nccl)
     if tap is not None and tap.answer(group.channel_of(call), name, call.sent, call.outputs):
         return DoneWork(call.outputs)

@@ -26,7 +26,6 @@ from keepstep.transparent.collectives.operations.calls import (
     CallSummary,
     CollectiveCall,
     is_replayable,
-    tensors_in,
 )
 from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
 from keepstep.transparent.collectives.operations.results import Key, WarmupResultCache
@@ -40,7 +39,7 @@ from keepstep.worker.groups.cuda_group import NcclGroup, RawCall, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer
+from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattened
 from keepstep.worker.process import overhead
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.session.session import Session
@@ -71,7 +70,8 @@ class Issuer:
     """The entry point of all groups' collectives.
 
     Attributes:
-        dispatcher: None while entries must wait for the next generation. Guarded by the log's lock.
+        on_diverged: Called on any thread if this replacement's collectives differ from the lost rank's.
+        dispatcher: None while entries must wait for the next generation. `Reconnector` sets it, under the log's lock.
         routes: Those of the groups that have launched a direct collective in this segment, outside a replay. The
             log is of no use after that, so their later NCCL collectives are direct without another decision.
         agreement: The outcome of the last recovery, until the commit point after it.
@@ -82,21 +82,16 @@ class Issuer:
         redirected: By thread and group, the function that runs the collectives of an asynchronous save.
     """
 
-    def __init__(
-        self,
-        session: Session,
-        log: CollectiveLog,
-        table: GroupTable,
-        results: WarmupResultCache,
-        diverged: Callable[[str], None],
-    ) -> None:
+    def __init__(self, session: Session) -> None:
         self._session = session
         self._groups = session.groups
         self._segment = session.segment
-        self._log = log
-        self._table = table
-        self._results = results
-        self._diverged = diverged
+        log = self.log = CollectiveLog()
+        self.table = GroupTable()
+        # Both the process and its record in shared memory hold them.
+        self.results = WarmupResultCache(lambda: log.limit_bytes // 2)
+        self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
+        self.is_replacement = False
         self.router = Router(log)
         self.direct = DirectOperations()
         self.routes: dict[str, DirectRoute] = {}
@@ -111,6 +106,27 @@ class Issuer:
         self.traffic = Traffic()
         self.redirected: dict[tuple[int, str], Callable[..., Any]] = {}
         session.groups.any_pending, session.groups.can_retry = lambda: log.pending > 0, self._can_retry
+
+    def take_traffic(self) -> Traffic:
+        """Return the collectives since the last call."""
+        traffic, self.traffic = self.traffic, Traffic()
+        return traffic
+
+    def go_live(self) -> None:
+        """End the warm-up, and clear `session.groups.warming_up`. Call after `load_state` and before `start_replay`."""
+        self.results.clear()
+        self.is_replacement = True
+        self.log.in_setup = False
+        with self._session.lock:
+            self._session.groups.set_state(warming_up=False)
+
+    def end_segment(self) -> None:
+        """Forget the segment's results, routes and recovery. Hold the log's lock."""
+        self.results.clear()
+        self.router.clear()
+        self.routes.clear()
+        self.is_replacement = False
+        self.agreement = None
 
     def is_recovering(self) -> bool:
         """Return whether a peer may be late because of a failure."""
@@ -127,7 +143,7 @@ class Issuer:
 
     def _can_retry(self) -> bool:
         """Return whether this rank could replay its segment without a restart, and has no save to repeat."""
-        log = self._log
+        log = self.log
         with log.lock:
             if (
                 log.problems
@@ -155,7 +171,7 @@ class Issuer:
             raise UsageError(IN_LOADER_WORKER.format(name=name))
         sample = first_tensor(arguments)
         if sample is not None and (sample.is_meta or isinstance(sample, FakeTensor)):
-            return DoneWork(tensors_in(arguments[0]))
+            return DoneWork(flattened(arguments[0]))
         if self.redirected and (run := self.redirected.get((threading.get_ident(), group.spec.key))):
             return _one_work([run(name, *arguments, **options) for name, arguments, options in calls])
         if (task := tasks.current()) is not None:
@@ -163,8 +179,8 @@ class Issuer:
             task.site.communicates = True
         if groups.warming_up:
             groups.faked_collectives += len(calls)
-            return _one_work([fake_collective(group, call, mode, self._results, self.tap) for call in calls])
-        if group.spec.key not in self._table.specs:
+            return _one_work([fake_collective(group, call, mode, self.results, self.tap) for call in calls])
+        if group.spec.key not in self.table.specs:
             raise RuntimeError(f"{name}: the process group was destroyed before the last optimizer step")
         if group.spec.key in self.timed_out:
             raise RuntimeError(self.timed_out[group.spec.key])
@@ -179,7 +195,7 @@ class Issuer:
             return self._pass_through(group, calls, mode, CAPTURED)
         if not all(is_replayable(*call[:2]) for call in calls):
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
-        if not self._log.retains and self.agreement is None:
+        if not self.log.retains and self.agreement is None:
             return self._pass_through(group, calls, mode, None)
         parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
         names = [group.channel_of(call) for call in parsed]
@@ -195,7 +211,7 @@ class Issuer:
         """
         task = tasks.current()
         is_awaited = task is not None and task.is_in_segment and task.site.allowance_s >= 0
-        is_logging = self._log.retains or self.agreement is not None
+        is_logging = self.log.retains or self.agreement is not None
         if task and is_awaited and is_logging and all(is_replayable(*call[:2]) for call in calls):
             parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
             if all(call.device.type == "cpu" and call.name not in MESSAGES for call in parsed):
@@ -224,10 +240,10 @@ class Issuer:
         self.observe_direct(channel)
         if channel is not None:
             self.direct.block_stream(channel)
-        if not self._log.pending:
+        if not self.log.pending:
             return
-        with self._log.lock:
-            latest = [one.entries[-1] for one in self._log.channels.values() if one.completed < one.issued]
+        with self.log.lock:
+            latest = [one.entries[-1] for one in self.log.channels.values() if one.completed < one.issued]
             chosen = [one for one in latest if channel in (None, one.channel.name)]
             works = [one.work for one in chosen if one.work is not None and one.call.device.type == "cuda"]
         for work in works:
@@ -239,7 +255,7 @@ class Issuer:
         self, group: LoggedGroup, calls: list[CollectiveCall], names: list[str], mode: Mode
     ) -> GenerationGroups | None:
         """Return the link on which to launch the calls directly, or None if they must be logged."""
-        log, key = self._log, group.spec.key
+        log, key = self.log, group.spec.key
         with log.lock:
             if not self.router.is_direct(calls, is_bucket=mode is Mode.BUCKET):
                 return None
@@ -319,7 +335,7 @@ class Issuer:
         began_ns = time.monotonic_ns()
         name, arguments, _ = raw
         groups = self._groups
-        if mode is Mode.BATCH or name in MESSAGES or self.tap is not None or not self._log.retains:
+        if mode is Mode.BATCH or name in MESSAGES or self.tap is not None or not self.log.retains:
             return None
         if not _this_thread.trains or groups.forked or groups.aborted or route.link.is_closed:
             return None
@@ -334,7 +350,7 @@ class Issuer:
         groups.collectives += 1
         self._segment.collectives = groups.collectives
         # The route's first launch has added this key, so the readers of the counts need no lock against this.
-        self._log.unlogged[route.channel] += 1
+        self.log.unlogged[route.channel] += 1
         self.traffic.count(call)
         result_key = None if mode is Mode.BUCKET else self._reserve(call)
         launch_began_ns = time.monotonic_ns()
@@ -364,12 +380,12 @@ class Issuer:
 
     def _record_outputs(self, key: Key, call: CallSummary) -> None:
         """Copy a result to the host. Within the allowance nothing waits for that before the next commit point."""
-        is_pinned = self._results.is_within_allowance(key)
+        is_pinned = self.results.is_within_allowance(key)
         buffer = torch.empty(call.output_bytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
         result = Scratch.over(buffer, call.describe_outputs())
         for target, output in zip(result.tensors, call.outputs, strict=True):
             target.copy_(output.detach(), non_blocking=is_pinned)
-        _record(self._results, key, result)
+        _record(self.results, key, result)
 
     def observe_direct(self, channel: str | None = None) -> None:
         """Record the results of the direct collectives that the script has not waited for."""
@@ -394,7 +410,7 @@ class Issuer:
         mode: Mode,
         task_site: SubmitSite | None = None,
     ) -> Any:
-        log, batch = self._log, object() if mode is Mode.BATCH else None
+        log, batch = self.log, object() if mode is Mode.BATCH else None
         pairs = zip(calls, names, strict=True)
         entries = [self._entry(group, call, name, mode is Mode.BUCKET, batch) for call, name in pairs]
         works = [entry.work for entry in entries]
@@ -409,7 +425,7 @@ class Issuer:
             dispatcher = self.dispatcher
             launches = not mismatch and dispatcher is not None and dispatcher.enqueue(entries)
         if mismatch:
-            self._diverged(mismatch)
+            self.on_diverged(mismatch)
             raise RuntimeError(mismatch)
         if launches and dispatcher is not None:
             dispatcher.launch(entries)
@@ -418,7 +434,7 @@ class Issuer:
     def _entry(
         self, group: LoggedGroup, call: CollectiveCall, name: str, of_reducer: bool, batch: object
     ) -> LoggedCollective:
-        log, on_device = self._log, call.device.type == "cuda"
+        log, on_device = self.log, call.device.type == "cuda"
         for_reducer = of_reducer and not on_device  # an error of NCCL ends the process
         is_bucket = of_reducer and on_device and call.is_shared
         lends = for_reducer and call.is_shared and call.outputs[0].device == call.device
@@ -455,7 +471,7 @@ class Issuer:
         call = entry.call
         if (key := None if entry.lends or entry.is_bucket else self._reserve(call)) is not None:
             entry.is_reusable = False
-            observers.append(functools.partial(_record, self._results, key))
+            observers.append(functools.partial(_record, self.results, key))
         self.traffic.count(call)
         if self.tap is not None:
             done = self.tap.issued(entry.channel.name, call.name, call.sent)
@@ -464,8 +480,8 @@ class Issuer:
 
     def _reserve(self, call: CallSummary) -> Key | None:
         """Return the key under which to record the call's result for a warm-up, if any."""
-        results, size_bytes = self._results, call.output_bytes
-        key = results.key(call.name, size_bytes) if self._log.retains else None
+        results, size_bytes = self.results, call.output_bytes
+        key = results.key(call.name, size_bytes) if self.log.retains else None
         return key if key is not None and results.reserve(key, size_bytes, call.outputs) else None
 
     # ---- passed through -------------------------------------------------------------------------
@@ -474,7 +490,7 @@ class Issuer:
         self, group: LoggedGroup, calls: list[RawCall], mode: Mode, problem: tuple[str, str] | None
     ) -> Any:
         """Run the calls on the script's own tensors, and return the backend's own work."""
-        log, key = self._log, group.spec.key
+        log, key = self.log, group.spec.key
         parsed = [
             CallSummary(name, arguments, nccl=group.spec.uses_nccl)
             for name, arguments, _ in calls
@@ -492,7 +508,7 @@ class Issuer:
             while (link := self._ready_link(key)) is None:
                 log.lock.wait(POLL_S)
             is_final = not log.retains and self.agreement is None
-            link.note_unlogged(key, parsed, self._table.timeout_s(key) if is_final else None)
+            link.note_unlogged(key, parsed, self.table.timeout_s(key) if is_final else None)
             inner = link.inners[key]
         if problem is None and mode is not Mode.BATCH and parsed[0].device.type == "cuda":
             # PyTorch's C++ callers cannot take None from a group that is written in Python.

@@ -7,9 +7,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from keepstep.transparent.collectives.operations.calls import (
-    CallSummary,
-)
+from keepstep.transparent.collectives.operations.calls import CallSummary
 
 
 @dataclass(slots=True)

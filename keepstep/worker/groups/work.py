@@ -20,9 +20,12 @@ ABORTED_POLL_INTERVAL = timedelta(seconds=0.005)
 
 def flattened(result: Any) -> list[torch.Tensor]:
     """Return the tensors in `result`, which may be nested in lists."""
-    if isinstance(result, list | tuple):
-        return [tensor for item in result for tensor in flattened(item)]
-    return [result] if isinstance(result, torch.Tensor) else []
+    match result:
+        case [torch.Tensor() as tensor] | (torch.Tensor() as tensor):
+            return [tensor]
+        case list() | tuple():
+            return [tensor for item in result for tensor in flattened(item)]
+    return []
 
 
 def completed_future(result: Any) -> torch.futures.Future[Any]:

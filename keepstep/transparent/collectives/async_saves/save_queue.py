@@ -21,12 +21,11 @@ from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
-from keepstep.transparent.collectives.operations.calls import tensors_in
 from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.transparent.journal import interception
 from keepstep.transparent.snapshot.interpreter import threads
 from keepstep.worker.groups.store import StoreAborted
-from keepstep.worker.groups.work import DoneWork
+from keepstep.worker.groups.work import DoneWork, flattened
 from keepstep.worker.tensors.buffers import memory_of
 
 PackedArguments = tuple[bytes, tuple[torch.Tensor, ...]]
@@ -271,7 +270,7 @@ class SaveQueue:
         except RuntimeError as error:
             link.fail(f"dcp.async_save(): {error}")
             raise
-        return DoneWork(tensors_in(arguments[:1]))
+        return DoneWork(flattened(arguments[:1]))
 
     def _wait(self, link: GenerationGroups | None, condition: Callable[[], bool]) -> None:
         """Raise if `link` breaks, or if a save waits for longer than the group's timeout outside a recovery."""

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from keepstep.transparent.collectives.operations.scratch import Shape, buffer_bytes, shape_of
 from keepstep.wire.flight_recorder import CODES, GroupRecorder
+from keepstep.worker.groups.work import flattened
 
 # Larger all-gathers are repeated instead: their inputs are smaller than their results.
 MAX_SHARED_GATHER_BYTES = 1 << 20
@@ -39,16 +40,6 @@ def is_replayable(name: str, arguments: Sequence[Any]) -> bool:
 
 def _is_all_to_all(name: str) -> bool:
     return "alltoall" in name or "all_to_all" in name
-
-
-def tensors_in(value: Any) -> list[Tensor]:
-    """Return the tensors in nested lists, in order."""
-    match value:
-        case [Tensor() as tensor] | (Tensor() as tensor):
-            return [tensor]
-        case list() | tuple():
-            return [tensor for item in value for tensor in tensors_in(item)]
-    return []
 
 
 def _without_tensors(value: Any) -> Any:
@@ -90,7 +81,7 @@ class CallSummary:
         self.name = name
         self.in_place = name in _IN_PLACE
         self.peer = self.tag = 0
-        first = tensors_in(arguments[0]) if arguments else []
+        first = flattened(arguments[0]) if arguments else []
         self.outputs = self.inputs = first
         if name in MESSAGES:
             self.peer = int(arguments[1])
@@ -98,7 +89,7 @@ class CallSummary:
             self.outputs = first if name == "recv" else []
             self.inputs = first if name == "send" else []
         elif not self.in_place and name != "barrier":
-            self.inputs = tensors_in(arguments[1])
+            self.inputs = flattened(arguments[1])
         tensors = first or self.inputs
         self.device = tensors[0].device if nccl and tensors else _CPU
         self.is_sparse = self.in_place and bool(tensors) and tensors[0].is_sparse

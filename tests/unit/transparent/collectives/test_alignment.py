@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.transparent.collectives import service
+from keepstep.transparent.collectives import watcher
 from keepstep.transparent.collectives.connections import alignment
 from tests.support.waiting import wait_until
 from tests.unit.transparent.collectives.cluster import Rank
@@ -15,7 +15,7 @@ from tests.unit.transparent.collectives.cluster import Rank
 @pytest.fixture(autouse=True)
 def _check_often(monkeypatch):
     monkeypatch.setattr(alignment, "FIRST_CHECK_S", 0.02)
-    monkeypatch.setattr(service, "WATCH_INTERVAL_S", 0.01)
+    monkeypatch.setattr(watcher, "WATCH_INTERVAL_S", 0.01)
 
 
 def reduce(rank):
