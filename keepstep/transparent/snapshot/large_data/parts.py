@@ -6,6 +6,7 @@ A pool's pickle has values and no identities. These positions let a snapshot say
 from __future__ import annotations
 
 import enum
+import functools
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, compress, count, repeat
@@ -33,7 +34,7 @@ def _is_part(cls: type) -> bool:
 def _contents(cls: type, objects: list[Any]) -> list[Any]:
     """Return what objects of one class hold. The members of a set have no order that two processes share."""
     if cls is list or cls is tuple:
-        return list(chain.from_iterable(objects))
+        return functools.reduce(operator.iadd, objects, [])
     if cls is dict:
         return [*chain.from_iterable(objects), *chain.from_iterable(map(dict.values, objects))]
     layout = layout_of(cls)
@@ -51,6 +52,9 @@ def _inner_parts(items: list[Any], known_count: int | None = None) -> list[Any]:
     found: list[Any] = []
     level = items
     while level:
+        # The innermost level often has millions of tokens, and counting them is faster than classifying them.
+        if (first := type(level[0])) in _ATOMS and operator.countOf(map(type, level), first) == len(level):
+            break
         by_class = {
             cls: list(compress(level, map(operator.is_, map(type, level), repeat(cls))))
             for cls in filter(_is_part, dict.fromkeys(map(type, level)))

@@ -82,14 +82,19 @@ class RecordGuard:
         self._reducer = reducer
         self._kept: list[Any] = []
         self._tensors: list[Any] = []
-        self._fields, self._contents = array("q"), array("q")
+        self._fields = array("q")
+        # The spans of the contents are expanded to words only once the data has proved small enough.
+        self._starts = array("q")
+        self._stops = array("q")
+        self._content_words = 0
         for start in range(0, len(items), _BLOCK_ITEMS):
             self._add(list(items[start : start + _BLOCK_ITEMS]))
-            self._reserve(0)
-        self._words = Words(self._fields), Words(self._contents)
+            self._check_size()
+        contents = chain.from_iterable(map(range, self._starts, self._stops, repeat(_WORD)))
+        self._words = Words(self._fields), Words(array("q", contents))
         self._stamps = self._tensor_stamps()
-        self.cost_s = _WORD_S * (len(self._fields) + len(self._contents)) + _TENSOR_S * len(self._tensors)
-        del self._fields, self._contents
+        self.cost_s = _WORD_S * (len(self._fields) + self._content_words) + _TENSOR_S * len(self._tensors)
+        del self._fields, self._starts, self._stops
 
     def has_fired(self) -> bool:
         """Return whether an item may have changed. The guard must not be used again once it has fired."""
@@ -105,15 +110,18 @@ class RecordGuard:
             versions = map(operator.attrgetter("_version"), self._tensors)
             return [*map(torch.Tensor.data_ptr, self._tensors), *versions]
 
-    def _reserve(self, words: int) -> None:
-        if len(self._fields) + len(self._contents) + words > _MAX_WORDS:
+    def _check_size(self) -> None:
+        if len(self._fields) + self._content_words > _MAX_WORDS:
             raise UnguardableError
 
     def _add_contents(self, spans: Iterable[tuple[int, int]]) -> None:
         for start, size_bytes in spans:
             if size_bytes:
-                self._reserve(size_bytes // _WORD)
-                self._contents.extend(range(start - start % _WORD, start + size_bytes, _WORD))
+                addresses = range(start - start % _WORD, start + size_bytes, _WORD)
+                self._starts.append(addresses.start)
+                self._stops.append(addresses.stop)
+                self._content_words += len(addresses)
+                self._check_size()
 
     def _add(self, level: list[Any]) -> None:
         while level:
