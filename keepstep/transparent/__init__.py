@@ -5,7 +5,7 @@ others wait in their collectives. A spare that has run the script's setup in a s
 receives the tensors from a replica or a mirror, and repeats the interrupted step.
 
 Start with `hooks.py`, where the script enters Keepstep. Then read `commit.py` for a healthy rank,
-`recovery.py` for a survivor, and `replacement.py` for a spare. README.md explains the design.
+`takeover/recovery.py` for a survivor, and `takeover/sequence.py` for a spare. README.md explains the design.
 
 - `snapshot/`, `tensors/` and `loaders/` capture and restore a rank's state.
 - `collectives/` replays communication after a failure.
