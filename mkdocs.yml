@@ -59,6 +59,7 @@ nav:
       - guides/sharded-models.md
       - guides/checkpoints.md
       - guides/resuming-with-changes.md
+      - guides/nan.md
       - guides/changing-files.md
       - guides/external-resources.md
       - guides/gpus.md

@@ -316,6 +316,18 @@ SETTINGS = (
         format=_switch,
     ),
     Setting(
+        name="on-nan",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.one_of("warn", "retry"),
+        metavar="ACTION",
+        default_text=WORKER_DEFAULTS.on_nan,
+        description="What to do about NaN: warn (report NaN weights and train on), or in transparent mode retry "
+        "(repeat a step with NaN gradients once, and stop if they recur).",
+        failover=True,
+        worker_field="on_nan",
+    ),
+    Setting(
         name="drill-interval",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,

@@ -25,7 +25,9 @@ POSITIONS = (
     "transfer_target",
 )
 GPU_ERROR = "gpu-error"
-KINDS = ("kill", "stop", "miss", GPU_ERROR)
+NAN_FAULT = "nan"
+KINDS = ("kill", "stop", "miss", GPU_ERROR, NAN_FAULT)
+_IN_A_PASS = {GPU_ERROR: "a GPU error", NAN_FAULT: "a NaN"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,8 +35,8 @@ class Fault:
     """A fault to inject into the worker of `rank` at position `at` of step `step` (0-based).
 
     `kind` is "kill" (SIGKILL), "stop" (SIGSTOP), "miss" (the worker does not see the commit barrier
-    complete until a failure aborts its process groups) or "gpu-error" (the script gets a sticky CUDA error).
-    Raises ValueError for an invalid field.
+    complete until a failure aborts its process groups), "gpu-error" (the script gets a sticky CUDA error) or "nan"
+    (a module's output or its gradient becomes NaN). Raises ValueError for an invalid field.
     """
 
     rank: int
@@ -55,8 +57,8 @@ class Fault:
             raise ValueError(f"kind={self.kind!r} is not a fault kind; use one of: {', '.join(KINDS)}")
         if self.kind == "miss" and self.at != "gate":
             raise ValueError(f"kind=miss requires at=gate, not at={self.at}")
-        if self.kind == GPU_ERROR and self.at not in ("forward", "backward"):
-            raise ValueError(f"a GPU error requires at=forward or at=backward, not at={self.at}")
+        if self.kind in _IN_A_PASS and self.at not in ("forward", "backward"):
+            raise ValueError(f"{_IN_A_PASS[self.kind]} requires at=forward or at=backward, not at={self.at}")
 
     def __str__(self) -> str:
         tail = "" if self.kind == "kill" else f",kind={self.kind}"
@@ -150,7 +152,7 @@ def _from_fields(text: str, fields: Mapping[str, str], kind: str) -> Fault:
         return Fault(
             rank=numbers["rank"],
             step=numbers["step"],
-            at=fields.get("at", "forward" if kind == GPU_ERROR else "random"),
+            at=fields.get("at", "forward" if kind in _IN_A_PASS else "random"),
             kind=kind,
         )
     except ValueError as error:

@@ -490,6 +490,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         or "KEEPSTEP_SELF_TEST" in os.environ,
         transparent=not expects_init and not unsupported_reason,
         not_transparent_because=None if expects_init else unsupported_reason,
+        retries_nan=options.on_nan == "retry",
         require_protection=options.require_protection,
         redundancy=options.redundancy,
         drill_interval_s=options.drill_interval_s,

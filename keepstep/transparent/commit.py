@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
-from keepstep.core.checkpoints.barrier import end_of_protection
+from keepstep.core.checkpoints.barrier import end_of_protection, nan_found
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import BACKWARD_LOSS_KEY, Course, Generation, Lineage
 from keepstep.core.worker.events import (
@@ -34,6 +34,7 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
+from keepstep.transparent.nan_retry import NanRetry
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
@@ -155,6 +156,7 @@ class CommitCoordinator:
         self._reports = ReportWriter(session.identity.run_dir, session.worker, session.world_size)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._nan_watch = NanWatch(session, self._parameters)
+        self._nan_retry = NanRetry(session, script.tensors, mirror)
         self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)
         self._is_in_setup = False  # all commit points so far were empty updates
         self._uses_barriers = True  # False once the ranks are misaligned, or have finished
@@ -204,6 +206,7 @@ class CommitCoordinator:
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
         self._saver.committed(record)
+        self._nan_retry.committed(record)
         self._state_reports.after_update(optimizer, recovering=True)
         self._mirror.after_update(described=self._state_reports.described)
         self._files.resume(record)
@@ -225,6 +228,7 @@ class CommitCoordinator:
         self._faults.end_block()
         backward_loss.recorder.end_step(waits_for_gpu=self._captures and not self._is_paused)
         if self._only_counts_steps:
+            self._nan_retry.check_unprotected(point.optimizer)
             return
         self._check_lasting_problems()
         self._collectives.await_tasks()
@@ -404,6 +408,7 @@ class CommitCoordinator:
         device_wait = DeviceWait(self._collectives.wait_idle, is_deferred=self._may_capture_early())
         record = None
         if device_wait.is_deferred or device_wait.finish():
+            self._nan_retry.start(point.optimizer)
             with contextlib.suppress(CaptureAbandoned):
                 record = self._timed_capture(point, device_wait)
         if device_wait.finish() and self._pass_barrier(point, record):
@@ -414,11 +419,13 @@ class CommitCoordinator:
                 self._check_copies()
                 self._drills.committed(record)
                 self._saver.committed(record)
+                self._nan_retry.committed(record)
                 self._plan_checksums()
                 self._collectives.commit()
             session.groups.set_state(place=ScriptPlace.STEP)
             return True
         self._stop_barriers(MISALIGNED)
+        self._nan_retry.check_unprotected(point.optimizer)
         return False
 
     def _plan_checksums(self) -> None:
@@ -575,6 +582,9 @@ class CommitCoordinator:
         The final barrier has no `point`.
         """
         session, machine = self._session, self._session.machine
+        has_nan = point is not None and self._nan_retry.has_nan()
+        if has_nan:
+            record = None  # without a snapshot and a mirror's entry, no recovery can reach this update
         while True:
             with session.lock:
                 session.lock.wait_for(
@@ -600,26 +610,34 @@ class CommitCoordinator:
                 restorable=stored and not self._collectives.saves.any_running
             )
             self._faults.at("gate")
-            if self._try_barrier(generation, final=point is None):
+            if self._try_barrier(generation, final=point is None, has_nan=has_nan):
                 return True
             if self._collectives.misaligned:
                 return False
 
-    def _try_barrier(self, generation: Generation, *, final: bool) -> bool:
+    def _try_barrier(self, generation: Generation, *, final: bool, has_nan: bool) -> bool:
         """Run the barrier once. A whole recovery may happen whenever the lock is not held."""
         session, machine = self._session, self._session.machine
         end_signal = end_of_protection(generation.number)
+        nan_signal = nan_found(generation.number)
         proposes_end = not final and self._end.propose()
         with session.lock:
             if machine.generation is not generation or not self._recovery.settled:
                 return False
-            (entry,) = session.dispatch(GradientsCompleted())
+            if has_nan:  # the state machine must not offer these gradients in a vote
+                contribution = nan_signal
+            else:
+                (entry,) = session.dispatch(GradientsCompleted())
+                assert isinstance(entry, EnterBarrier)
+                request = session.checkpoints.encode(entry.pending, final=final)
+                contribution = end_signal if proposes_end else request
             # Without barriers the ranks may end at different steps, and the one with the fewest would look hung.
             session.segment.enter(Phase.WAITING if self._end.is_agreed else Phase.GATE)
-            assert isinstance(entry, EnterBarrier)
-            contribution = session.checkpoints.encode(entry.pending, final=final)
-        pending = self._collectives.barrier(end_signal if proposes_end else contribution, final=final)
+        pending = self._collectives.barrier(contribution, final=final)
         self._faults.miss_barrier()
+        if pending == nan_signal:
+            self._nan_retry.reject_step(generation, lambda: self._recovery.settled)
+            return False
         with session.lock:
             if (
                 pending is None

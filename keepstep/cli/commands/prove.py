@@ -17,7 +17,7 @@ from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
 if TYPE_CHECKING:
     from keepstep.tools.prove.folder import Folder
 
-FAULTS = ("kill", "stop", "gpu-error")
+FAULTS = ("kill", "stop", "gpu-error", "nan")
 STEPS_AFTER_FAULT = 10
 
 
@@ -57,6 +57,7 @@ def prove(
     kill: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
     stop: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
     gpu_error: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but raise a sticky CUDA error in the script, to test its exception handlers. PLACE is forward (default) or backward. Needs no GPU.")] = None,
+    nan: Annotated[list[str] | None, Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but turn a module's output (PLACE forward, the default) or its gradient (backward) into NaN once. All runs then use --on-nan retry.")] = None,
     compare_steps: Annotated[int | None, Option(min=0, metavar="N", help="Stop each run after N steps, if the script has more; 0 compares the whole run. [default: 10 steps after the last fault]")] = None,
     spares: Annotated[int, Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
@@ -89,7 +90,7 @@ def prove(
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
-    faults = read_faults(kill or (), stop or (), ranks, gpu_errors=gpu_error or ())
+    faults = read_faults(kill or (), stop or (), ranks, gpu_errors=gpu_error or (), nans=nan or ())
     last_fault = max(fault.step for fault in faults)
     if compare_steps and compare_steps <= last_fault:
         raise UsageError(

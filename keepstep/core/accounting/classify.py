@@ -25,6 +25,7 @@ from keepstep.core.state.checkpoints import UNSAVED
 from keepstep.core.state.incident import (
     CHECKPOINT,
     EXCEPTION,
+    NAN,
     RESIZE,
     SCRIPT_ERROR,
     WARM_UP,
@@ -265,6 +266,8 @@ def _why_nothing_failed(record: FailureRecord) -> str | None:
         victim.get("cause") == EXCEPTION for victim in record.victims
     ):
         return "an exception did not recur, and nothing shows a fault"
+    if record.incident.get("cause") == NAN and not record.victims:
+        return "a NaN did not recur, and nothing shows a fault"
     if not record.in_maintenance and (record.incident.get("cause") != "migration" or record.victims):
         return None
     if record.health:
@@ -344,7 +347,7 @@ def _cause(record: FailureRecord) -> Finding:
     reason, kind = str(record.incident.get("reason", "")), record.incident.get("cause")
     if record.in_maintenance:
         return Cause.OPERATOR, MEDIUM, f"its node was being drained: {reason}"
-    if kind == "migration" and record.victims:  # the migration was requested, but its target's death was not
+    if kind in ("migration", NAN) and record.victims:  # these lose no worker, so a failure has followed
         reason, kind = str(record.victims[0].get("reason", "")), record.victims[0].get("cause")
     match kind:
         case "migration":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.core.message import Event, ExitReason, ResentEvent, message
+from keepstep.core.message import Event, ExitReason, GenerationEvent, ResentEvent, message
 
 # ---- the end of a script --------------------------------------------------------------------------
 
@@ -39,6 +39,27 @@ class ExceptionRaised(ResentEvent):
     published: int = 0
     storage_error: str = ""  # the evidence of a storage outage, if any
     hardware: bool = False  # that evidence is an I/O error, for which a worker is replaced at once
+
+
+@message("StepRejected")
+class StepRejected(GenerationEvent):
+    """With `--on-nan retry`, some rank's gradients of `step` hold NaN. This worker waits instead of committing it.
+
+    Attributes:
+        has_nan: Its own gradients hold NaN or infinity.
+        is_loss_finite: None if it has seen no loss.
+        is_stored: An agent holds its committed tensors, where a successor finds them.
+        is_agreed: A commit barrier has told all ranks, so the others report too.
+    """
+
+    worker: int
+    generation: int
+    step: int
+    published: int = 0
+    has_nan: bool = True
+    is_loss_finite: bool | None = None
+    is_stored: bool = True
+    is_agreed: bool = True
 
 
 @message("StorageFailed")

@@ -40,6 +40,7 @@ from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_
 from keepstep.core.job.restoring import is_warming_up, successors_in_place
 from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
 from keepstep.core.job.retries.exceptions import advance_retries
+from keepstep.core.job.retries.nan import why_nan_retry_is_unavailable
 from keepstep.core.job.retries.storage import (
     close_outage_if_over,
     outage_deadline_s,
@@ -66,7 +67,7 @@ from keepstep.core.state.launch import GROUP_SETUP_FAILED
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
-from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED
+from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_UNPROTECTED, EXIT_USAGE
 
 MAX_LISTED_NODES = 3
 MAX_LISTED_RANKS = 16
@@ -78,6 +79,9 @@ VACANCY_CHECK_S = 0.1
 def advance(state: JobState, now_s: float) -> None:
     """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
     if state.lifecycle.over is not None:
+        return
+    if reason := why_nan_retry_is_unavailable(state):
+        state.end(EXIT_USAGE, reason, now_s, by="usage")
         return
     close_outage_if_over(state)
     use_last_resorts(state, now_s)

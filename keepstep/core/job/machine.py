@@ -65,6 +65,7 @@ from keepstep.core.events import (
     SpareChecked,
     StateDescribed,
     StateReceived,
+    StepRejected,
     StopRequested,
     StorageFailed,
     Ticked,
@@ -126,6 +127,7 @@ from keepstep.core.job.restore import rebuild
 from keepstep.core.job.restoring import awaits_replacement, restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
+from keepstep.core.job.retries.nan import step_rejected
 from keepstep.core.job.retries.stalls import ranks_stalled
 from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
@@ -294,6 +296,8 @@ class JobMachine:
                 self_check_passed(state, event)
             case ExceptionRaised():
                 exception_raised(state, event, now_s)
+            case StepRejected():
+                step_rejected(state, event, now_s)
             case ScriptFailed():
                 script_failed(state, event, now_s)
             case ScriptEnded():

@@ -160,6 +160,8 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
 
 
 def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
+    if state.incident is not None and (outcome := state.incident.record_finite_retry()):
+        state.log(outcome, "warning")
     incident = state.close_incident(now_s)
     if incident is None:  # an earlier controller closed it
         retire_donors(state)

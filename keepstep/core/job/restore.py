@@ -194,6 +194,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
                 del failing[str(body["check"])]
         case "fingerprint":
             state.protection.divergence = str(body["text"])
+        case "retry":
+            state.exception_retries.times_s.append(float(body["at_s"]) + clock_shift_s)
         case "nan":
             state.protection.comparisons.has_reported_nan = True
         case "finished":

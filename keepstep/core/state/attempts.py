@@ -1,11 +1,11 @@
-"""The controller's memory of what it has tried against exceptions, stalls and recoveries that fail."""
+"""The controller's memory of what it has tried against exceptions, NaN, stalls and recoveries that fail."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
 
-from keepstep.core.events import ExceptionRaised
+from keepstep.core.events import ExceptionRaised, StepRejected
 
 
 @dataclass(slots=True, kw_only=True)
@@ -15,7 +15,7 @@ class ExceptionRetries:
     Attributes:
         pending: By worker, the exceptions whose workers wait for a decision, which is due at `decide_s`.
         retried: By rank, the latest exception that was retried.
-        times_s: When the recent retries began.
+        times_s: When the recent retries began, including those after a NaN.
     """
 
     pending: dict[int, ExceptionRaised] = field(default_factory=dict)
@@ -23,6 +23,15 @@ class ExceptionRetries:
     decide_s: float | None = None
     retried: dict[int, ExceptionRaised] = field(default_factory=dict)
     times_s: list[float] = field(default_factory=list)
+
+
+@dataclass(slots=True, kw_only=True)
+class NanReports:
+    """The state of `keepstep.core.job.retries.nan`: the reports of one generation, the first of them at `first_s`."""
+
+    generation: int | None = None
+    first_s: float = 0.0
+    by_rank: dict[int, StepRejected] = field(default_factory=dict)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -97,7 +97,10 @@ class MemberTimes:
 
 RESIZE = "resize"  # a cause, and a key of `evidence`: the sizes "from" and "to", and the committed "step"
 EXCEPTION = "exception"  # a cause: the script raised it, and a replacement retries the step
-CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE, EXCEPTION)
+# A cause, and a key of `evidence`: the "step" that was repeated after the "generation", the "reason", and once that
+# is known, whether the NaN has "recurred".
+NAN = "nan"
+CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE, EXCEPTION, NAN)
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended because the script failed
@@ -271,6 +274,16 @@ class Incident:
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""
         self.bit_exact, self.inexact_reason = False, self.inexact_reason or reason
+
+    def record_finite_retry(self) -> str | None:
+        """Call when training has resumed. Returns a sentence if a step was repeated because of a NaN."""
+        retry = self.evidence.get(NAN)
+        if retry is None or self.resolution not in RECOVERED or self.steps_lost:
+            return None
+        self.evidence[NAN] = {**retry, "recurred": False}
+        text = f"{retry['reason']}, but the NaN did not recur in a retry"
+        self.reason = text if self.cause == NAN else f"{self.reason}; {text}"
+        return text
 
     def record_resumed(self, ranks: Mapping[int, int], now_s: float) -> None:
         """Record that members have resumed. `ranks` maps workers to ranks."""

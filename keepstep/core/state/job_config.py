@@ -24,6 +24,7 @@ class JobConfig:
             it.
         transparent: Workers are started with the hooks of transparent mode, until they choose a mode.
         not_transparent_because: Why they are not, for a script that is not known to call `keepstep.init()`.
+        retries_nan: Whether `--on-nan retry` is set.
         require_protection: End the job if it is not protected.
         is_test: Keepstep injects faults, so that none of the job's failures count.
         drill_interval_s: Interval between drills in transparent mode; 0 turns them off.
@@ -74,6 +75,7 @@ class JobConfig:
     expects_init: bool = True
     transparent: bool = False
     not_transparent_because: str | None = None
+    retries_nan: bool = False
     require_protection: bool = False
     is_test: bool = False
     drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s

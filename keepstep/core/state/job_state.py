@@ -29,7 +29,13 @@ from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.state.attempts import ExceptionRetries, FailedGenerations, StallHistory, StorageOutage
+from keepstep.core.state.attempts import (
+    ExceptionRetries,
+    FailedGenerations,
+    NanReports,
+    StallHistory,
+    StorageOutage,
+)
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
@@ -157,6 +163,7 @@ class JobState:
     restarts: Restarts = field(default_factory=Restarts)
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
+    nan_reports: NanReports = field(default_factory=NanReports)
     stalls: StallHistory = field(default_factory=StallHistory)
     outage: StorageOutage | None = None
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported

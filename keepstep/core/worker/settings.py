@@ -26,6 +26,7 @@ class WorkerSettings:
         timeouts: Seconds by name, overriding the defaults in `keepstep.core.timeouts`.
         state_transport: How GPU state is copied between workers.
         redundancy: The job's `--redundancy`. `Announce.mirrors` says which ranks are mirrored.
+        on_nan: With "retry", a step whose gradients hold NaN is repeated instead of committed.
         checkpoints: None if the job saves no checkpoints.
     """
 
@@ -38,6 +39,7 @@ class WorkerSettings:
     timeouts: Mapping[str, float] = field(default_factory=dict)
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     redundancy: Literal["auto", "mirror", "off"] = "auto"
+    on_nan: Literal["warn", "retry"] = "warn"
     checkpoints: CheckpointSpec | None = None
 
     def worker_settings(self) -> dict[str, Any]:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.faults import GPU_ERROR, Fault, marker_name, parse_fault
+from keepstep.core.faults import GPU_ERROR, NAN_FAULT, Fault, marker_name, parse_fault
+from keepstep.core.state.incident import NAN
 from keepstep.errors import UsageError
 from keepstep.tools.prove.compare import Death
 
@@ -19,12 +20,17 @@ _AT_THE_END = ("gate", "after_gate", "between", "vote", "transfer_source", "tran
 
 
 def read_faults(
-    kills: Sequence[str], stops: Sequence[str], ranks: int, *, gpu_errors: Sequence[str] = ()
+    kills: Sequence[str],
+    stops: Sequence[str],
+    ranks: int,
+    *,
+    gpu_errors: Sequence[str] = (),
+    nans: Sequence[str] = (),
 ) -> list[Fault]:
-    """Parse the --kill, --stop and --gpu-error options. Raises UsageError, which names the bad option."""
+    """Parse the --kill, --stop, --gpu-error and --nan options. Raises UsageError, which names the bad option."""
     faults = [
         _read(f"--{kind}", kind, text, ranks)
-        for kind, texts in (("kill", kills), ("stop", stops), (GPU_ERROR, gpu_errors))
+        for kind, texts in (("kill", kills), ("stop", stops), (GPU_ERROR, gpu_errors), (NAN_FAULT, nans))
         for text in texts
     ]
     if not faults:
@@ -71,6 +77,11 @@ class Injection:
             return (
                 f"{self.fault} was not injected: the script has {steps} steps, the last is step {steps - 1}"
             )
+        if self.worker is not None and self.fault.kind == NAN_FAULT:
+            return (
+                f"{self.fault} led to no retry: the step was not protected, or the NaN did not reach "
+                "optimizer.step(), as with a loss scaler"
+            )
         if self.worker is not None:
             return f"{self.fault} was not injected: worker {self.worker} had already finished"
         return (
@@ -94,16 +105,23 @@ class Injection:
 def find_injections(
     faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[str, Any]]
 ) -> list[Injection]:
-    """Match each fault to the worker in its marker file, and to the incident with that victim."""
+    """Match each fault to the worker in its marker file, and to the incident with that victim or NaN step."""
     incident_of = {
         int(victim["worker"]): int(incident["number"])
         for incident in incidents
         for victim in incident.get("victims", ())
     }
+    retry_of = {
+        int(retry["step"]): int(incident["number"])
+        for incident in incidents
+        if (retry := (incident.get("evidence") or {}).get(NAN))
+    }
     found = []
     for number, fault in enumerate(faults):
         worker = _marked_worker(run_dir / marker_name(number))
         incident = None if worker is None else incident_of.get(worker)
+        if worker is not None and fault.kind == NAN_FAULT:
+            incident = retry_of.get(fault.step)
         found.append(Injection(fault=fault, worker=worker, incident=incident))
     return found
 

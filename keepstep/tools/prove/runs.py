@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.step_reports import recomputation
-from keepstep.core.faults import Fault
+from keepstep.core.faults import NAN_FAULT, Fault
 from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
@@ -240,6 +240,7 @@ def _run(
     """Run one job to its end, or until it has passed `max_steps`. A baseline run has no `faults` and needs no spares."""
     record = RunRecord(run_dir, ignored=request.ignored, max_steps=request.max_steps)
     started_s = time.monotonic()
+    injects_nan = any(fault.kind == NAN_FAULT for fault in request.faults)
     with LaunchedJob(
         request.script,
         request.args,
@@ -251,6 +252,7 @@ def _run(
             "KEEPSTEP_FINGERPRINT": "steps",
             "KEEPSTEP_FINGERPRINT_CALLS": str(request.max_steps) if run_dir.name == BASELINE_RUNS[0] else "",
             "KEEPSTEP_FAULTS": json.dumps([str(fault) for fault in faults]),
+            **({"KEEPSTEP_ON_NAN": "retry"} if injects_nan else {}),
             "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that signal handlers save nothing for the next run
         },
     ) as job:

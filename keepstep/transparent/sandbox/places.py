@@ -113,7 +113,7 @@ def _own_folders() -> tuple[tuple[str, ...], str, str]:
     """Return Keepstep's directories, the system's temporary one, and the working directory at the first call."""
     own = [os.path.dirname(os.environ.get(name, "")) for name in ("KEEPSTEP_SOCKET", "KEEPSTEP_PAGE")]
     if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
-        own += [f"{run_dir}/logs", f"{run_dir}/reports"]
+        own += [f"{run_dir}/logs", f"{run_dir}/reports", f"{run_dir}/faults"]
     return tuple(map(os.path.realpath, filter(None, own))), os.path.realpath(_system_temporary()), os.getcwd()
 
 

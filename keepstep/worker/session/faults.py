@@ -21,7 +21,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
-from keepstep.core.faults import GPU_ERROR, Fault, marker_name, read_faults
+from keepstep.core.faults import GPU_ERROR, NAN_FAULT, Fault, marker_name, read_faults
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.process import error_classifier
 
@@ -93,6 +93,8 @@ class Faults:
         for number, fault in self._due():
             if fault.at == "random" and self._claim(number):
                 self._inject_after(fault, self._random.uniform(0.0, self._block_s))
+            elif fault.kind == NAN_FAULT:
+                self._on_forward(functools.partial(self._inject_nan, number, fault))
             elif fault.at == "forward":
                 self._on_forward(functools.partial(self._inject, number, fault))
             elif fault.at == "backward":
@@ -138,6 +140,16 @@ class Faults:
         if fault.kind == GPU_ERROR:
             self._break_device()
         os.kill(os.getpid(), SIGNALS[fault.kind])
+
+    def _inject_nan(self, number: int, fault: Fault, output: object) -> object:
+        """Return a module's output, after the first that has a gradient has got NaN values or a NaN gradient."""
+        if type(output) is tuple and output:
+            return (self._inject_nan(number, fault, output[0]), *output[1:])
+        if isinstance(output, torch.Tensor) and output.requires_grad and self._claim(number):
+            if fault.at == "forward":
+                return output * torch.nan
+            output.register_hook(lambda gradient: gradient * torch.nan)
+        return output
 
     def _break_device(self) -> NoReturn:
         """Raise a GPU error, now and in every later forward pass. It is sticky, so none of this is ever undone.
@@ -188,8 +200,8 @@ class Faults:
 
         self._on_forward(watch)
 
-    def _on_forward(self, work: Callable[[object], None]) -> None:
-        """Call `work` with each module's output until the block ends."""
+    def _on_forward(self, work: Callable[[object], Any]) -> None:
+        """Call `work` with each module's output until the block ends. A result other than None replaces it."""
         self._hooks.append(register_module_forward_hook(lambda module, inputs, output: work(output)))
 
     def end_block(self) -> None:

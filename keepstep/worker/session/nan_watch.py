@@ -1,8 +1,12 @@
-"""`NanWatch`: the periodic search for NaN in a rank's trained weights, in both modes."""
+"""`NanWatch`: the periodic search for NaN in a rank's trained weights, in both modes.
+
+`NanCheck` is one search. `--on-nan retry` also uses it for gradients.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
@@ -23,25 +27,43 @@ if TYPE_CHECKING:
 _BATCH_TENSORS = 64  # for every tensor of a batch, a GPU allocates as many partial sums as for the largest
 
 
-class _NanCheck:
-    """One search of the weights after `step` steps.
+class NanCheck:
+    """One search of tensors after `step` steps.
+
+    Args:
+        values: Results of `readable_values`.
+        with_infinity: Whether an infinite value counts as NaN.
+        unless: A scalar. Nothing is found if it is not zero.
 
     Attributes:
         found_nan: The result, once `poll` has returned True.
         device_flags: One small tensor per GPU, whose copy to the host has not begun.
     """
 
-    def __init__(self, step: int, parameters: Iterable[Tensor]) -> None:
+    def __init__(
+        self,
+        step: int,
+        values: Iterable[Tensor | None],
+        *,
+        with_infinity: bool = False,
+        unless: Tensor | None = None,
+    ) -> None:
         self.step = step
         self.found_nan = False
         self._copies: list[tuple[Tensor, torch.cuda.Event]] = []
         by_gpu: defaultdict[torch.device, list[Tensor]] = defaultdict(list)
-        for weight in map(_trained_values, parameters):
-            if weight is not None and weight.is_cuda:
-                by_gpu[weight.device].append(weight)
-            elif weight is not None:
-                self.found_nan |= has_nan(weight)
-        self.device_flags = [_nan_flags(weights) for weights in by_gpu.values()]
+        for tensor in values:
+            if tensor is not None and tensor.is_cuda:
+                by_gpu[tensor.device].append(tensor)
+            elif tensor is not None:
+                self.found_nan |= (
+                    not all(map(math.isfinite, tensor.aminmax())) if with_infinity else has_nan(tensor)
+                )
+        self.device_flags = [_nan_flags(tensors, with_infinity=with_infinity) for tensors in by_gpu.values()]
+        if unless is not None:
+            counts = local_part(unless) == 0
+            self.found_nan = self.found_nan and bool(counts)
+            self.device_flags = [flags & counts.to(flags.device) for flags in self.device_flags]
 
     def poll(self, *, wait: bool) -> bool:
         """Fetch the GPUs' results, and return whether all have arrived."""
@@ -55,7 +77,8 @@ class _NanCheck:
                 self._copies.append((on_host, torch.cuda.current_stream(flags.device).record_event()))
         for on_host, copied in self._copies:
             if wait:
-                copied.synchronize()
+                if not copied.query():
+                    copied.synchronize()
             elif is_first_poll or not copied.query():
                 return False
             self.found_nan |= bool(on_host.any())
@@ -64,7 +87,7 @@ class _NanCheck:
 
 def any_nan(parameters: Iterable[Tensor]) -> bool:
     """Return whether this rank's part of a trained parameter holds NaN. It waits for the GPUs."""
-    check = _NanCheck(0, parameters)
+    check = NanCheck(0, map(_trained_values, parameters))
     check.poll(wait=True)
     return check.found_nan
 
@@ -83,7 +106,7 @@ class NanWatch:
     def __init__(self, session: Session, parameters: Callable[[], Iterable[Tensor]]) -> None:
         self._session = session
         self._parameters = parameters
-        self._started: _NanCheck | None = None
+        self._started: NanCheck | None = None
         self._clean_step: int | None = None  # of the last check that found no NaN
         self._has_reported = False
         self._has_warned = False
@@ -106,7 +129,7 @@ class NanWatch:
         self.collect(wait=wait)
         if step and self._started is None and not self._has_reported:
             with self._tolerating_errors():
-                self._started = _NanCheck(step, self._parameters())
+                self._started = NanCheck(step, map(_trained_values, self._parameters()))
 
     def collect(self, *, wait: bool = False) -> None:
         """Handle the result of the started check, if it has arrived. Call after every `start`."""
@@ -136,18 +159,25 @@ class NanWatch:
                 self._session.log(f"warning: cannot check the weights for NaN: {error}")
 
 
-def _nan_flags(weights: list[Tensor]) -> Tensor:
-    """Return one flag per batch of weights. A sum of squares may overflow, but is NaN only if a term is."""
+def _nan_flags(tensors: list[Tensor], *, with_infinity: bool) -> Tensor:
+    """Return one flag per batch of tensors."""
+    # A sum of squares may overflow, but is NaN only if a term is. A maximum is also infinite only if a term is.
+    order = math.inf if with_infinity else 2.0
     norms = [
-        torch.nn.utils.get_total_norm(weights[start : start + _BATCH_TENSORS])
-        for start in range(0, len(weights), _BATCH_TENSORS)
+        torch.nn.utils.get_total_norm(tensors[start : start + _BATCH_TENSORS], order)
+        for start in range(0, len(tensors), _BATCH_TENSORS)
     ]
-    return torch.stack(norms).isnan()
+    return ~torch.stack(norms).isfinite() if with_infinity else torch.stack(norms).isnan()
 
 
 def _trained_values(parameter: Tensor) -> Tensor | None:
     """Return this rank's values of a parameter, or None if it is frozen or cannot be read."""
     if is_frozen(parameter) or torch.nn.parameter.is_lazy(parameter):
         return None
-    local = local_part(parameter)
+    return readable_values(parameter)
+
+
+def readable_values(tensor: Tensor) -> Tensor | None:
+    """Return this rank's floats of a tensor, or None if it has none that can be read."""
+    local = local_part(tensor)
     return real_values(local) if is_plain(local) and local.untyped_storage().nbytes() else None

@@ -278,3 +278,11 @@ def test_gpu_error_is_recovered_through_each_kind_of_handler(tmp_path, mode):
     printed = "".join(log.read_text() for log in tmp_path.glob("runs/**/logs/*.stdout"))
     assert all(f"{handler} handles CUDA error" in printed for handler in handlers), printed
     assert printed.count("skip handles") > 1
+
+
+@pytest.mark.timeout(300)
+def test_injected_nan_is_retried():
+    script = str(SCRIPT.with_name("nan_weights.py"))
+    code, proof, output = prove(script, "transparent", "ddp", "99", "--nan", "rank=1,step=7")
+    assert code == 0 and "the NaN did not recur" in output, output
+    assert [incident["cause"] for incident in proof["incidents"]] == ["nan"]

@@ -74,6 +74,7 @@ def options_of(folder: Path) -> RunOptions:
         "no_transparent": "yes",
         "require_protection": "yes",
         "drill_interval": "16min",
+        "on_nan": "retry",
         "job": "big",
         "policy": str(folder / "policy.toml"),
         "log_dir": str(folder / "run"),
@@ -159,5 +160,5 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "open_metrics": "yes", "webhook": "https://example.org/hook",
         "no_transparent": "yes", "require_protection": "yes", "drill_interval": "960.0",
         "net_monitor": "yes", "net_window": "3.0", "redundancy": "off", "dashboard": "off",
-        "exclusions_dir": str(tmp_path / "excluded"),
+        "exclusions_dir": str(tmp_path / "excluded"), "on_nan": "retry",
     }  # fmt: skip

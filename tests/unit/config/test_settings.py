@@ -38,6 +38,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "record-limit": "1MiB",
         "labels": "rack=r1",
         "timeouts": "vote=5min",
+        "on-nan": "retry",
         "state-transport": "tcp",
         "spare-node": "yes",
         "open-metrics": "yes",

@@ -22,6 +22,7 @@ CASES = {
     "hang_timeout_s": ("hang_timeout", "90s", 90.0),
     "timeouts": ("timeouts", "vote=5min", {"vote": 300.0}),
     "state_transport": ("state_transport", "tcp", "tcp"),
+    "on_nan": ("on_nan", "retry", "retry"),
     "redundancy": ("redundancy", "off", "off"),
 }
 

@@ -167,9 +167,9 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
             # A rank that reports a failure may have missed the barrier, and then never writes its part.
             if save.trigger == "stop" and save.generation == running and (report is None or save.committer):
                 return  # it fails if one of its writers is lost
-        has_failed = (
-            state.gone() or report or last.ending or last.rolls_back or state.exception_retries.pending
-        )
+        has_nan = state.newest is not None and state.nan_reports.generation == state.newest.number
+        awaits_retry = has_nan or state.exception_retries.pending
+        has_failed = state.gone() or report or last.ending or last.rolls_back or awaits_retry
         if not has_failed and not last.is_repeat and not _is_only_in_memory(state):
             request_save(state, now_s, stop=True)
             return

@@ -167,6 +167,8 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
             state.mirrors.review_all()
         name = state.name(event.worker)
         consequence = _CONSEQUENCES.get(event.check, "its failure would end the job")
+        if state.config.retries_nan and event.check != NODE_FILES:
+            consequence += ", and --on-nan retry cannot repeat a step"
         reason = _with_advice(state, event.reason) if event.check == SCRIPT else event.reason
         state.log(f"protection off: {name}: {reason.rstrip('.')}. Training continues; {consequence}", "error")
 

@@ -228,20 +228,33 @@ def _may_retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float)
     workers = {error.worker for error in errors}
     if len(workers) >= state.config.world_size:
         return False
-    retries = state.exception_retries
-    retries.times_s = [time_s for time_s in retries.times_s if now_s - time_s < BUDGET_PERIOD_S]
     if not can_restore(state, workers):
         why = "the rank could not be restored"
     elif not can_replace(state, len(workers), now_s):
         why = (
             f"there is no spare, and the restart limit is reached (max restarts {state.config.max_restarts})"
         )
-    elif len(retries.times_s) >= MAX_RETRIES and not _is_retrying(state):
-        why = f"there were {MAX_RETRIES} retries within {BUDGET_PERIOD_S / 60:.0f} minutes"
+    elif (used_up := why_retries_are_used_up(state, now_s)) and not _is_retrying(state):
+        why = used_up
     else:
         return True
     state.log(f"the exception in {state.name(errors[0].worker)} is not retried: {why}", "warning")
     return False
+
+
+def why_retries_are_used_up(state: JobState, now_s: float) -> str | None:
+    """Return why the budget, which exceptions and NaN gradients share, allows no further retry, or None."""
+    retries = state.exception_retries
+    retries.times_s = [time_s for time_s in retries.times_s if now_s - time_s < BUDGET_PERIOD_S]
+    if len(retries.times_s) < MAX_RETRIES:
+        return None
+    return f"there were {MAX_RETRIES} retries within {BUDGET_PERIOD_S / 60:.0f} minutes"
+
+
+def charge_retry(state: JobState, now_s: float) -> None:
+    """Count a retry against the budget, also for later controllers."""
+    state.exception_retries.times_s.append(now_s)
+    state.persist("note", {"about": "retry", "at_s": now_s})
 
 
 def _is_retrying(state: JobState) -> bool:
@@ -252,7 +265,7 @@ def _is_retrying(state: JobState) -> bool:
 def _retry(state: JobState, errors: Sequence[ExceptionRaised], now_s: float) -> None:
     retries = state.exception_retries
     if not _is_retrying(state):
-        retries.times_s.append(now_s)
+        charge_retry(state, now_s)
     free_spares = len(state.reserves()) - len(state.gone())
     for position, error in enumerate(errors):
         worker = state.members.workers[error.worker]

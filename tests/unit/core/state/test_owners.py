@@ -31,6 +31,7 @@ OWNERS = {
     "restarts": ("protection/restart_budget",),
     "failed_generations": ("retries/escalation",),
     "exception_retries": ("retries/exceptions",),
+    "nan_reports": ("retries/nan",),
     "stalls": ("retries/stalls",),
     "outage": ("retries/storage",),
     "observed": ("observe_mode",),

@@ -46,6 +46,7 @@ def test_options_reach_the_pods_that_need_them(capsys: pytest.CaptureFixture[str
             "7",
             "--grace-period",
             "2min",
+            "--on-nan=retry",
             "--hang-timeout",
             "1h",
             "--labels",
@@ -65,7 +66,7 @@ def test_options_reach_the_pods_that_need_them(capsys: pytest.CaptureFixture[str
         assert container["envFrom"] == [{"secretRef": {"name": "keys"}}]
         assert [mount["mountPath"] for mount in container["volumeMounts"]][-2:] == ["/in", "/out"]
         assert sum(volume["name"].startswith("volume") for volume in one["volumes"]) == 1
-    assert {"--spares=8", "--hang-timeout=1h"} <= set(controller["containers"][0]["args"])
+    assert {"--spares=8", "--hang-timeout=1h", "--on-nan=retry"} <= set(controller["containers"][0]["args"])
     (agent,) = node["containers"]
     assert {"--slots=8", "--labels=zone=a"} <= set(agent["args"])
     assert agent["resources"]["limits"] == {"memory": "1536Mi", "nvidia.com/gpu": 8}

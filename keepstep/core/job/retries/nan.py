@@ -1,0 +1,135 @@
+"""`--on-nan retry`: repeat a step whose gradients hold NaN once, and end the job if they do so again.
+
+The commit barrier tells all ranks of the NaN. Each leaves its committed tensors with an agent, reports, and waits. Once
+all have reported, all are killed and restart in place, so no log with the bad sum survives. If a failure comes first,
+it is recovered as usual, and the ranks meet at the barrier again.
+
+The open incident is the only memory of a retry. It is in the ledger, and it closes when the step is committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from keepstep.core.events import StepRejected
+from keepstep.core.job.checkpointing.last_save import give_up
+from keepstep.core.job.progress import advance_published
+from keepstep.core.job.protection.self_checks import why_unrecoverable
+from keepstep.core.job.restoring import kill_to_restart
+from keepstep.core.job.retries.exceptions import charge_retry, why_retries_are_used_up
+from keepstep.core.job.scheduling.migration import force_switch, retire_donors
+from keepstep.core.state.attempts import NanReports
+from keepstep.core.state.incident import NAN, SCRIPT_ERROR, WITHOUT_LOSS
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.text import numbers
+from keepstep.exit_codes import EXIT_NAN
+
+
+def why_nan_retry_is_unavailable(state: JobState) -> str | None:
+    """Return why the job must not start, because no rank would check its gradients, or None."""
+    config = state.config
+    launch = state.members.launch
+    if not config.retries_nan:
+        return None
+    is_model_aware = config.expects_init or launch.mode == MODEL_AWARE
+    why = (
+        "the script calls keepstep.init()"
+        if is_model_aware
+        else launch.obstacle or config.not_transparent_because
+    )
+    return (
+        f"--on-nan retry needs transparent mode, but {why.rstrip('.')}. Pass --on-nan warn" if why else None
+    )
+
+
+def has_recurred(workers: Collection[int], *, restarted: Collection[int]) -> bool:
+    """Return whether `workers` have computed the NaN anew, after those in `restarted` had it in the same step.
+
+    A controller may crash before it has killed all of those. A survivor's log then serves the old sum.
+    """
+    return bool(restarted) and set(workers).isdisjoint(restarted)
+
+
+def step_rejected(state: JobState, event: StepRejected, now_s: float) -> None:
+    """Collect a rank's report, and decide with the last one."""
+    newest = state.newest
+    if newest is None or not state.is_member(event.worker) or state.phase.is_exiting:
+        return
+    if state.moves.pending and event.generation == newest.number - 1:
+        force_switch(state, f"step {event.step} has NaN gradients, so no barrier can signal the switch")
+    if event.generation != newest.number:
+        return
+    worker = state.members.workers[event.worker]
+    worker.step = max(worker.step, event.step)
+    advance_published(state, event.worker, event.published)
+    if state.nan_reports.generation != newest.number:
+        state.nan_reports = NanReports(generation=newest.number, first_s=now_s)
+    reports = state.nan_reports.by_rank
+    reports[state.member_ranks[event.worker]] = event
+    if event.is_agreed and (len(reports) < state.config.world_size or state.gone()):
+        return
+    if state.checkpoints.last is None:  # otherwise that save decides what follows
+        _decide(state, event, now_s)
+
+
+def _decide(state: JobState, event: StepRejected, now_s: float) -> None:
+    workers = state.generations[-1].ranks
+    reason = f"step {event.step} has NaN gradients{_describe_ranks(state.nan_reports.by_rank)}"
+    incident = state.incident or state.open_incident(NAN, reason, now_s, state.nan_reports.first_s, None)
+    if incident.cause in WITHOUT_LOSS:
+        incident.cause = NAN
+        incident.reason = reason
+    earlier = incident.evidence.get(NAN)
+    is_retried = earlier is not None and earlier["step"] == event.step
+    restarted = state.generations[earlier["generation"]].ranks if earlier and is_retried else ()
+    if has_recurred(workers, restarted=restarted):
+        incident.evidence[NAN] = {**incident.evidence[NAN], "recurred": True}
+        incident.evidence[SCRIPT_ERROR] = not incident.victims
+        state.persist("incident_phase", incident.body())
+        give_up(state, EXIT_NAN, f"{reason}, and the NaN recurred in a retry", now_s, by="script")
+        return
+    why = _why_not_repeatable(state, event) or (None if is_retried else why_retries_are_used_up(state, now_s))
+    if why:
+        give_up(state, EXIT_NAN, f"{reason}, and cannot be repeated: {why}", now_s)
+        return
+    if not is_retried:
+        charge_retry(state, now_s)
+    incident.evidence[NAN] = {"step": event.step, "generation": event.generation, "reason": reason}
+    incident.steps_recomputed = max(incident.steps_recomputed, 1)
+    state.persist("incident_phase", incident.body())
+    state.log(f"{reason}: it is not committed, and all ranks repeat it once", "warning")
+    retire_donors(state)  # or they would get their ranks back
+    for number in workers:
+        kill_to_restart(state, state.members.workers[number], f"repeats step {event.step}", now_s)
+
+
+def _why_not_repeatable(state: JobState, event: StepRejected) -> str | None:
+    if why := why_unrecoverable(state, state.generations[-1].ranks) or state.verification.why_unrestorable():
+        return f"protection is off ({why})"
+    if not (event.is_agreed and state.progress.setup_over):
+        return "the job is not protected at this step"
+    reports = state.nan_reports.by_rank
+    shards = state.protection.shards
+    mirrored = state.mirrors.assigned()
+    # An agent admits one stash for all replicas. A mirrored rank may have tensors that its replicas lack.
+    stashed = {shards[rank] for rank in shards if reports[rank].is_stored and rank not in mirrored}
+    missing = [
+        rank
+        for rank, report in reports.items()
+        if not report.is_stored and (rank in mirrored or shards.get(rank) not in stashed)
+    ]
+    return f"no agent holds the tensors of {_name_ranks(missing)} for a restart" if missing else None
+
+
+def _describe_ranks(reports: Mapping[int, StepRejected]) -> str:
+    """Say which ranks differ from the others, if any do. A loss precedes the sum, so it is the better evidence."""
+    bad_losses = [rank for rank, report in reports.items() if report.is_loss_finite is False]
+    if bad_losses and any(report.is_loss_finite for report in reports.values()):
+        return f" (only the loss of {_name_ranks(bad_losses)} was not finite)"
+    holders = [rank for rank, report in reports.items() if report.has_nan]
+    return f" (only in the shard of {_name_ranks(holders)})" if len(holders) < len(reports) else ""
+
+
+def _name_ranks(ranks: Collection[int]) -> str:
+    return f"{'rank' if len(ranks) == 1 else 'ranks'} {numbers(sorted(ranks))}"
