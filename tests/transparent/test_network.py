@@ -34,6 +34,7 @@ def test_tensors_come_from_several_replicas_of_which_one_may_die(tmp_path: Path)
     )
 
 
+@pytest.mark.root  # recent kernels do not let an ordinary user attach a filter to a TCP socket
 def test_stuck_commit_barrier_is_retried(tmp_path: Path) -> None:
     job = JobDescription(SCRIPT, ["transparent", "cpu"], nodes=2, spares=0, options=PROMPT_RETRIES)
     baseline = run_baseline(tmp_path / "baseline", job)

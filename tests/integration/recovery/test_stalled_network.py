@@ -24,6 +24,7 @@ def assert_retried(incidents: list[dict], *names: str) -> None:
         assert "inexact_reason" not in incident, incident
 
 
+@pytest.mark.root  # recent kernels do not let an ordinary user attach a filter to a TCP socket
 @pytest.mark.parametrize("mode", ["transparent", "model-aware"])
 def test_only_a_collective_without_traffic_is_retried(tmp_path: Path, mode: str) -> None:
     arguments = (SCRIPT, mode, "cpu")
