@@ -127,7 +127,7 @@ def _resolve(
 
 def _submit(submission: Submission, batch: BatchOptions) -> None:
     from keepstep.launcher.slurm.attempt import FOLDER
-    from keepstep.launcher.slurm.exclusions import QueuedExclusions, exclusions_for_queue
+    from keepstep.launcher.slurm.exclusions import QueuedExclusions, exclude_option, exclusions_for_queue
     from keepstep.launcher.slurm.supervisor import container_of, exclusions_directory, run_directory
     from keepstep.ledger.exclusions import ExclusionRecord
     from keepstep.platforms.slurm import jobs
@@ -153,7 +153,7 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     record = ExclusionRecord(exclusions_directory(submission))
     exclusions = exclusions_for_queue(record, options, own_excluded, lambda text: warn(f"warning: {text}"))
     if machines := [exclusion.node for exclusion in exclusions]:
-        options.append(f"--exclude={','.join([*own_excluded, *machines])}")
+        options.append(exclude_option(own_excluded, machines))
     job = jobs.submit_if_schedulable(text, options)
     run_dir = run_directory(submission, job)
     with contextlib.suppress(OSError):  # only a copy: the job is queued either way

@@ -37,6 +37,11 @@ def watch_repairs(record: ExclusionRecord, exclusions: Collection[Exclusion]) ->
     return found
 
 
+def exclude_option(own_excluded: Sequence[str], machines: Sequence[str]) -> str:
+    """Return sbatch's option to avoid `machines`. It replaces the user's own option, so it repeats those nodes."""
+    return f"--exclude={','.join([*own_excluded, *machines])}"
+
+
 def exclusions_for_queue(
     record: ExclusionRecord, options: Sequence[str], own_excluded: Sequence[str], warn: jobs.Warn
 ) -> list[Exclusion]:
@@ -56,7 +61,7 @@ def exclusions_for_queue(
         return []
     names = [exclusion.node for exclusion in broken]
     try:
-        jobs.check_schedulable([*options, f"--exclude={','.join([*own_excluded, *names])}"])
+        jobs.check_schedulable([*options, exclude_option(own_excluded, names)])
     except SchedulerError as error:
         warn(
             f"the job may get the excluded nodes {', '.join(names)}, because it cannot start without ({error})"
