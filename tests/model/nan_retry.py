@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
-from keepstep.core.job.retries.nan import has_recurred
+from keepstep.core.job.retries.nan import was_repeated
 from keepstep.core.worker.phase import WorkerPhase as P
 from keepstep.core.worker.replay_plan import ReplayPlan
 from tests.model.mirrors.parking import Parked, ParkingModel, ParkingRules, ParkingState, ParkingWorld
@@ -41,16 +41,16 @@ class NanRules(ParkingRules):
     withhold: bool = True  # gradients with NaN get no snapshot, no mirror entry and no place in a vote
     obey_signal: bool = True  # a rank with finite gradients does not commit either
     stash_first: bool = True  # a rank reports only once an agent holds its tensors
-    has_recurred: Callable[..., bool] = has_recurred
+    was_repeated: Callable[..., bool] = was_repeated
 
 
 class NanState(ParkingState):
     reports: frozenset[tuple[int, int]] = frozenset()  # (generation, worker)
     bad_lineages: frozenset[str] = frozenset()
-    restarted: tuple[int, ...] = ()  # the workers that the controller has last decided to kill
+    rejected_in: int | None = None  # the generation whose ranks the controller has last decided to kill
 
     def key(self) -> int:
-        own = (self.reports, self.bad_lineages, self.restarted)
+        own = (self.reports, self.bad_lineages, self.rejected_in)
         return super().key() if self.outcome else hash((super().key(), own))
 
 
@@ -132,10 +132,11 @@ class NanModel(ParkingModel):
 
     def _controller(self, state: NanState) -> Iterator[Option]:
         newest = state.ledger[-1]
+        restarted = () if state.rejected_in is None else state.ledger[state.rejected_in].ranks
         for label, effect in super()._controller(state):
             # The controller knows whom it has killed, so one generation replaces them all.
             new = getattr(effect, "keywords", {}).get("generation")
-            if new is None or not any(x in state.restarted and state.workers[x] is None for x in new.ranks):
+            if new is None or not any(x in restarted and state.workers[x] is None for x in new.ranks):
                 yield label, effect
         if self._all_have_reported(state):
             yield "the controller restarts all ranks", partial(self.kill, workers=newest.ranks)
@@ -151,10 +152,9 @@ class NanModel(ParkingModel):
             yield "partial_kills", "the CONTROLLER crashes between two kills", kill_first
 
     def kill(self, state: NanState, workers: tuple[int, ...]) -> None:
-        ranks = state.ledger[-1].ranks
-        if self.mirror_rules.has_recurred(ranks, restarted=state.restarted):
+        if state.rejected_in is not None and self.mirror_rules.was_repeated(state.ledger, state.rejected_in):
             state.bad = "a transient NaN ends the job"
-        state.restarted = ranks
+        state.rejected_in = state.ledger[-1].number
         self.retire(state)
         for x in workers:
             state.workers[x] = None
@@ -175,10 +175,10 @@ QUICK = {
     "NaN: replicas, a spurious failure": replace(REPLICAS, flaky=1),
     "NaN: replicas, migration": replace(REPLICAS, steps=2, plan=1),
     "NaN: one shard, a crash": replace(SHARDS, crash=1),
+    "NaN: replicas, a crash of a rank and of the controller": replace(REPLICAS, crash=1, partial_kills=1),
 }
 FULL = {
     "NaN: one shard, a crash, two steps": replace(SHARDS, steps=2, crash=1),
-    "NaN: replicas, a crash of a rank and of the controller": replace(REPLICAS, crash=1, partial_kills=1),
 }
 MUTANTS = {
     "NaN: withhold": Mutant(SHARDS, "has committed a step with NaN", {"withhold": False}),
@@ -187,7 +187,7 @@ MUTANTS = {
     "NaN: only new workers": Mutant(
         replace(REPLICAS, partial_kills=1),
         "a transient NaN ends the job",
-        {"has_recurred": lambda workers, restarted: bool(restarted) and workers != restarted},
+        {"was_repeated": lambda generations, rejected_in: len(generations) > rejected_in + 1},
     ),
 }
 SUITE = Suite(NanModel, QUICK, FULL, MUTANTS)

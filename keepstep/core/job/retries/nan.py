@@ -9,7 +9,7 @@ The open incident is the only memory of a retry. It is in the ledger, and it clo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from keepstep.core.events import StepRejected
 from keepstep.core.job.checkpointing.last_save import give_up
@@ -23,6 +23,7 @@ from keepstep.core.state.incident import NAN, SCRIPT_ERROR, WITHOUT_LOSS
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.text import numbers
+from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_NAN
 
 
@@ -43,12 +44,15 @@ def why_nan_retry_is_unavailable(state: JobState) -> str | None:
     )
 
 
-def has_recurred(workers: Collection[int], *, restarted: Collection[int]) -> bool:
-    """Return whether `workers` have computed the NaN anew, after those in `restarted` had it in the same step.
+def was_repeated(generations: Sequence[Generation], rejected_in: int) -> bool:
+    """Return whether a step was computed anew after the retry that the generation `rejected_in` has led to.
 
-    A controller may crash before it has killed all of those. A survivor's log then serves the old sum.
+    A controller may crash before it has killed all ranks. A survivor's log then serves the old sum to new workers,
+    which may pass it on in turn. So only the very next generation counts.
     """
-    return bool(restarted) and set(workers).isdisjoint(restarted)
+    if rejected_in + 1 >= len(generations):
+        return False
+    return set(generations[rejected_in].ranks).isdisjoint(generations[rejected_in + 1].ranks)
 
 
 def step_rejected(state: JobState, event: StepRejected, now_s: float) -> None:
@@ -80,11 +84,10 @@ def _decide(state: JobState, event: StepRejected, now_s: float) -> None:
     if incident.cause in WITHOUT_LOSS:
         incident.cause = NAN
         incident.reason = reason
-    earlier = incident.evidence.get(NAN)
-    is_retried = earlier is not None and earlier["step"] == event.step
-    restarted = state.generations[earlier["generation"]].ranks if earlier and is_retried else ()
-    if has_recurred(workers, restarted=restarted):
-        incident.evidence[NAN] = {**incident.evidence[NAN], "recurred": True}
+    earlier = incident.evidence.get(NAN, {})
+    is_retried = earlier.get("step") == event.step
+    if is_retried and was_repeated(state.generations, earlier["generation"]):
+        incident.evidence[NAN] = {**earlier, "recurred": True}
         incident.evidence[SCRIPT_ERROR] = not incident.victims
         state.persist("incident_phase", incident.body())
         give_up(state, EXIT_NAN, f"{reason}, and the NaN recurred in a retry", now_s, by="script")

@@ -14,6 +14,7 @@ from tests.unit.core.accounting.test_guarantee import only
 from tests.unit.core.harness import of
 from tests.unit.core.job.checkpointing import test_giving_up
 from tests.unit.core.job.retries.test_exceptions import raise_in, refused
+from tests.unit.core.job.scheduling.test_migration import prepare, ready
 from tests.unit.core.transparent_job import (
     after_controller_restart,
     kill_rank,
@@ -114,6 +115,18 @@ def test_last_copy_of_a_shard_is_not_killed(shards, is_retried):
     reject(job, 1, is_stored=False)
     assert bool(killed(job)) == is_retried
     assert is_retried or "no agent holds the tensors of rank 1" in end_reason(job)
+
+
+def test_pending_migration_is_completed_before_the_retry():
+    job = with_shards("aa")
+    ready(job, prepare(job, 1))
+    job.send(StepRejected(worker=0, generation=0, step=5))
+    assert not job.machine.state.moves.pending and not killed(job)
+    retry_successfully(job, 5)
+    workers = job.machine.state.members.workers
+    assert sorted(killed(job)) == [0, 1, 2]
+    assert [workers[number].slot for number in job.generation.ranks] == [0, 2]
+    assert job.persisted("incident_closed")[0]["cause"] == "nan"
 
 
 def test_stop_saves_without_waiting_for_a_barrier():
