@@ -20,6 +20,7 @@ from keepstep.core.worker.events import (
     Connect,
     Connected,
     LoadCheckpoint,
+    PeerCommitted,
     RebuildState,
     ReceiveState,
     ServeState,
@@ -32,9 +33,10 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.early_abort import EarlyAbort
 from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.mirroring.sources import is_stored
+from keepstep.transparent.mirroring.sources import is_stored, stored_digests
 from keepstep.transparent.mirroring.stash import stash_rank
 from keepstep.transparent.problems import REPLICA_CHECK
+from keepstep.transparent.survivors import SurvivorExchange
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session import device_transfer
@@ -42,6 +44,7 @@ from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
+from keepstep.worker.session.timeouts import timeout_s
 
 
 class Receiver(Protocol):
@@ -80,6 +83,7 @@ class RecoveryThread:
         self._faults = faults
         self._progress = progress
         self._settled: Generation | None = session.machine.generation
+        self._has_voted = False
         self._connect_s = 0.0
         self._device: int | None = None
         self._thread = threading.Thread(target=self._run, name="keepstep-recovery", daemon=True)
@@ -143,10 +147,10 @@ class RecoveryThread:
         self.early_abort.begin()
         self._tensors.serving.withdraw()
         self._collectives.save_results()
-        self._restart_if_certain(generation)
         open_fabric(session, generation)
         assert session.store is not None
         self.early_abort.answer_peers(generation, session.store)
+        self._restart_during_warm_up(generation)
         self._tensors.peers.publish(session.store)
         held_key, machine = f"held/{self._tensors.peers.shard()}", session.machine
         if machine.has_state and not machine.needs_mirror and session.worker in generation.ranks:
@@ -170,6 +174,7 @@ class RecoveryThread:
         session = self._session
         self._faults.at("vote")
         self.migration.before_vote(generation)
+        self._has_voted = True
         if not exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=False):
             return
         with session.lock:
@@ -226,34 +231,93 @@ class RecoveryThread:
             self._progress.resumption_due = True
             session.lock.notify_all()
 
-    def _restart_if_certain(self, generation: Generation) -> None:
+    def _restart_during_warm_up(self, generation: Generation) -> None:
+        """Bring the survivors to one step, and exit if the vote would restart this rank."""
         session = self._session
+        # No rank has resumed together with a worker that has never voted, so none waits for its report.
+        if session.worker not in generation.ranks or (self._settled is None and not self._has_voted):
+            return
         with session.lock:
             if not session.is_current(generation):
                 return
             replaced = takeover.replaced_ranks(
-                generation,
-                self._settled,
-                has_gradients=session.machine.attempt is not None,
-                needs_mirror=session.machine.needs_mirror,
-                is_stale=self.migration.stale,
+                generation, self._settled or generation, needs_mirror=session.machine.needs_mirror
             )
-        keep_state = takeover.before_vote(
-            replaced,
-            must_restart=self._collectives.must_restart,
-            snapshot_has_sets=lambda: self._tensors.peers.are_in_snapshot,
-        )
-        if keep_state is None:
+        assert session.store is not None
+        rank = generation.ranks.index(session.worker)
+        exchange = SurvivorExchange.join(session.store, rank, len(generation.ranks), replaced)
+        if exchange is None:
             return
+        for rounds_left in reversed(range(takeover.REPORT_ROUNDS)):
+            own = self._report(replaced, exchange.lost_rank)
+            reports = exchange.next_round(own, timeout_s(session, "members"))
+            if reports is None:
+                return
+            action = self._decide(rank, own, reports)
+            if isinstance(action, takeover.KeepState):
+                self._restart_if_stored(generation, action)
+            if not (isinstance(action, takeover.ReportAgain) and rounds_left):
+                return
+            if action.rolls:
+                self._roll(generation)
+
+    def _report(self, replaced: set[int], lost_rank: int | None) -> takeover.SurvivorReport:
+        session = self._session
+        with session.lock:
+            lineage = session.machine.lineage
+            gradients = session.machine.attempt
+        next_lineage = None if gradients is None else lineage.extend(gradients).digest
+        found = set() if lost_rank is None or gradients is None else self._mirrored_digests(lost_rank)
+        return takeover.SurvivorReport(
+            lineage=lineage.digest,
+            next_lineage=next_lineage,
+            wants_restart=takeover.wants_early_restart(
+                must_restart=self._collectives.must_restart(replaced),
+                snapshot_has_sets=lambda: self._tensors.peers.are_in_snapshot,
+            ),
+            saw_lost_rank_behind=lineage.digest in found and next_lineage not in found,
+        )
+
+    def _decide(
+        self, rank: int, own: takeover.SurvivorReport, reports: list[takeover.SurvivorReport]
+    ) -> takeover.ReportAgain | takeover.KeepState | None:
+        return takeover.before_vote(
+            own,
+            reports,
+            job_has_mirrors=self._session.directory.has_mirrors,
+            mirror_has_gradients=lambda: own.next_lineage in self._mirrored_digests(rank),
+        )
+
+    def _mirrored_digests(self, rank: int) -> set[str]:
+        session = self._session
+        return (
+            stored_digests(session, rank, is_mirrored=True) if session.directory.mirror_node(rank) else set()
+        )
+
+    def _roll(self, generation: Generation) -> None:
+        """Have the training thread, which is waiting at the commit barrier, apply its update."""
+        session = self._session
+        session.log(
+            "another rank has passed the commit barrier, so this one applies its update before the vote"
+        )
+        with session.lock:
+            session.dispatch(PeerCommitted(generation=generation.number))
+            session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLLING_FORWARD)
+
+    def _restart_if_stored(self, generation: Generation, keep_state: takeover.KeepState) -> None:
+        session = self._session
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
-        self._keep_state(generation, keep_state)
+        is_complete = self._keep_state(generation, keep_state)
         is_found = stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned)
-        if restart := takeover.after_early_stash(is_stored=is_found):
+        if restart := takeover.after_early_stash(is_stored=is_found and is_complete):
             self._restart(generation, restart)
 
-    def _keep_state(self, generation: Generation, action: takeover.KeepState) -> None:
+    def _keep_state(self, generation: Generation, action: takeover.KeepState) -> bool:
+        """Stash what no agent holds. Returns False if the update that the mirror has logged stays incomplete."""
         if self._mirror.before_restart(generation.number, action):
             self._session.checks.passed(REPLICA_CHECK)
+            return True  # that update was lost with the mirror
+        return self._mirror.complete_logged_update(generation.number)
 
     def _restart(self, generation: Generation, action: takeover.Restart) -> NoReturn:
         if action.keep_state is not None:

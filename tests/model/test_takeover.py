@@ -12,6 +12,9 @@ from tests.model.transparent.world import Rules
 
 # These are quick worlds, so `test_model.py` shows that the original satisfies all invariants in them.
 CRASH = "direct: replicas, a crash"
+MIRRORED = "direct: mirrored shards, a crash"
+NODE = "parking: a lost node"
+THREE_SHARDS = "direct: three mirrored shards, a lost node"
 SPURIOUS = "direct: replicas, a spurious failure"
 MIGRATION = "direct: replicas, migration, a crash"
 FORCED = "direct: replicas, forced migration"
@@ -21,7 +24,7 @@ LOGGED = "transparent: three replicas, a crash"
 
 LOST = "is lost although"
 STUCK = "training does not resume"
-WAITS = "must wait for the warm-up"
+WAITS = "has had to wait for the warm-up"
 NEEDLESS_RESTART = "although the vote would not restart it"
 NO_WARM_UP = "although no rank warms up"
 NEEDLESS_STASH = "stashes although a replica stays"
@@ -31,35 +34,65 @@ DIVERGES = "saw different results"
 
 # The world in which each mutant fails, and its violation.
 FAILURES = {
-    "replaced_ranks: settled is None = True": (CRASH, WAITS),
-    "replaced_ranks: generation.donors = False": (FORCED, NEEDLESS_RESTART),
+    "replaced_ranks: generation.donors = False": ("direct: shards, forced migration", LOST),
     "replaced_ranks: generation.donors = True": (CRASH, WAITS),
-    "replaced_ranks: has_gradients = False": ("parking: a lost node", LOST),
-    "replaced_ranks: has_gradients = True": (CRASH, WAITS),
+    "replaced_ranks: needs_mirror = False": (
+        "direct: an outdated donor survives alone",
+        "with outdated state",
+    ),
     "replaced_ranks: needs_mirror = True": (CRASH, WAITS),
-    "replaced_ranks: is_stale = True": (CRASH, WAITS),
     "replaced_ranks: generation.ranks[rank] not in settled.donors = False": (CRASH, WAITS),
     "replaced_ranks: generation.ranks[rank] not in settled.donors = True": (MIGRATION, NO_WARM_UP),
-    "before_vote: replaced = False": (CRASH, WAITS),
-    "before_vote: replaced = True": (SPURIOUS, NO_WARM_UP),
-    "before_vote: must_restart(replaced) = False": (CRASH, WAITS),
-    "before_vote: must_restart(replaced) = True": (CRASH, NEEDLESS_RESTART),
-    "before_vote: snapshot_has_sets() = False": (CRASH, WAITS),
-    "before_vote: snapshot_has_sets() = True": ("direct: replicas, a crash in the first steps", LOST),
+    "wants_early_restart: must_restart = False": (CRASH, WAITS),
+    "wants_early_restart: must_restart = True": (CRASH, NEEDLESS_RESTART),
+    "wants_early_restart: snapshot_has_sets() = False": (CRASH, WAITS),
+    "wants_early_restart: snapshot_has_sets() = True": ("direct: replicas, a crash in the first steps", LOST),
+    "before_vote: any((report.wants_restart for report in reports)) = False": (CRASH, WAITS),
+    "before_vote: any((report.wants_restart for report in reports)) = True": (
+        "parking: three replicas that can replay",
+        "although no rank restarts",
+    ),
+    "before_vote: len(lineages) > 1 = False": (THREE_SHARDS, LOST),
+    "before_vote: len(lineages) > 1 = True": (CRASH, WAITS),
+    "before_vote: own.next_lineage in lineages = False": (
+        "direct: three replicas, a crash around the barrier",
+        WAITS,
+    ),
+    "before_vote: own.next_lineage in lineages = True": (THREE_SHARDS, "is not committed"),
+    "before_vote: own.wants_restart = False": (CRASH, WAITS),
+    "before_vote: own.wants_restart = True": (THREE_SHARDS, NEEDLESS_RESTART),
+    "before_vote: job_has_mirrors = False": (NODE, LOST),
+    "before_vote: job_has_mirrors = True": (CRASH, WAITS),
+    "before_vote: _may_have_passed_barrier(reports) = False": (NODE, LOST),
+    "before_vote: _may_have_passed_barrier(reports) = True": (MIRRORED, WAITS),
+    "before_vote: mirror_has_gradients() = False": (MIRRORED, WAITS),
+    "before_vote: mirror_has_gradients() = True": (NODE, LOST),
     "before_vote: replica_stays = True": (CRASH, WAITS),
+    "_may_have_passed_barrier: all((report.next_lineage is not None and (not report.saw_lost_rank_behind) for report in reports)) = False": (
+        NODE,
+        LOST,
+    ),
+    "_may_have_passed_barrier: all((report.next_lineage is not None and (not report.saw_lost_rank_behind) for report in reports)) = True": (
+        MIRRORED,
+        WAITS,
+    ),
+    "_may_have_passed_barrier: report.next_lineage is not None = False": (NODE, LOST),
+    "_may_have_passed_barrier: report.next_lineage is not None = True": (MIRRORED, WAITS),
+    "_may_have_passed_barrier: report.saw_lost_rank_behind = False": (NODE, WAITS),
+    "_may_have_passed_barrier: report.saw_lost_rank_behind = True": (NODE, LOST),
     "after_early_stash: is_stored = False": (CRASH, WAITS),
     "after_early_stash: is_stored = True": (CRASH, LOST),
     "after_vote: own.receives = False": (OLD_SOURCE, HAS_TRAINED),
-    "after_vote: own.receives = True": (CRASH, LOST),
+    "after_vote: own.receives = True": (CRASH, WAITS),
     "after_vote: own.is_replacement = False": (LOGGED, "is restarted before it has any state"),
     "after_vote: own.is_replacement = True": (OLD_SOURCE, HAS_TRAINED),
-    "after_vote: own.course is Course.KEEP = False": (STALE_SOURCE, DIVERGES),
     "after_vote: own.is_stale = False": (STALE_SOURCE, DIVERGES),
     "after_vote: own.is_stale = True": (LOGGED, "lost no worker"),
-    "after_vote: own.course is Course.KEEP #2 = False": (CRASH, ABORTED),
-    "after_vote: own.course is Course.KEEP #2 = True": ("transparent: migration, a crash", STUCK),
+    "after_vote: own.course is Course.KEEP = False": (CRASH, ABORTED),
+    "after_vote: own.course is Course.KEEP = True": ("transparent: migration, a crash", STUCK),
     "after_agreement: own.rank in plan.restart = False": (CRASH, STUCK),
-    "after_agreement: own.rank in plan.restart = True": (CRASH, LOST),
+    "after_agreement: own.rank in plan.restart = True": (CRASH, WAITS),
+    "after_agreement: own.receives = False": ("direct: unusable logs, a crash", "although it has no state"),
     "after_agreement: own.receives = True": (CRASH, LOST),
     "after_agreement: plan.restart = False": (CRASH, ABORTED),
     "after_agreement: plan.restart = True": (CRASH, STUCK),
@@ -67,7 +100,6 @@ FAILURES = {
     "after_agreement: own.receives #2 = True": (CRASH, HAS_TRAINED),
     "after_agreement: own.course is Course.REBUILD = False": (CRASH, STUCK),
     "after_agreement: own.course is Course.REBUILD = True": (LOGGED, STUCK),
-    "must_stash: has_state = False": ("parking: a lost node", LOST),
     "must_stash: is_mirrored = False": (
         "direct: three mirrored replicas, a lost node",
         "only its mirror had",
@@ -80,18 +112,9 @@ FAILURES = {
     "_keep_state: rank not in restart = False": (SPURIOUS, NEEDLESS_STASH),
     "_keep_state: rank not in restart = True": (CRASH, LOST),
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = False": (CRASH, STUCK),
-    "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, LOST),
+    "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, WAITS),
 }
-# No invariant needs these conditions. `tests/unit/transparent/test_recovery.py` fails without each.
-REDUNDANT = {
-    "replaced_ranks: settled is None = False": "such a worker also needs its mirror, or there is a donor",
-    "replaced_ranks: needs_mirror = False": "a former donor with old state has an empty log, or is stale",
-    "replaced_ranks: is_stale = False": "a stale worker also needs its mirror",
-    "after_vote: own.course is Course.KEEP = True": "a stale worker that rolls is no longer stale",
-    "after_agreement: own.receives = False": "only an unusable log, which the models lack, restarts a replacement",
-    "must_stash: has_state = True": "the other rules keep only state that exists",
-}
-# The models have no tensors that ranks of different shards share. The same unit tests cover this function.
+# The models have no transfers of shared tensors. `tests/unit/transparent/test_recovery.py` covers this function.
 NOT_MODELED = "state_to_serve: "
 
 
@@ -104,7 +127,7 @@ def broken_model(world: str, mutant: str) -> Model:
 
 def test_every_condition_in_the_source_is_listed_once() -> None:
     in_source = [name for name in mutant_names() if not name.startswith(NOT_MODELED)]
-    assert sorted([*FAILURES, *REDUNDANT]) == sorted(in_source), "name a world in which each new mutant fails"
+    assert sorted(FAILURES) == sorted(in_source), "name a world in which each new mutant fails"
 
 
 @pytest.mark.parametrize("mutant", FAILURES)

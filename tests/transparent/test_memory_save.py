@@ -24,10 +24,7 @@ RESTARTING = {SHARD_LIMIT_VARIABLE: "0"}  # no survivor can replay its collectiv
 
 
 def check_saved_after_failed_warm_ups(folder: Path, job: JobDescription, kill: Kill) -> None:
-    """The job rolls back after three warm-ups, to the step that it has saved from memory.
-
-    `kill` must precede the step's last collective, because a survivor in the commit barrier does not restart.
-    """
+    """The job rolls back after three warm-ups, to the step that it has saved from memory."""
     job = dataclasses.replace(
         job, options=("--checkpoint-every", "3steps"), checkpoints=folder / "checkpoints"
     )

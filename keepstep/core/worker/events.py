@@ -30,6 +30,13 @@ class BarrierPassed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PeerCommitted:
+    """Before the vote of `generation`, a peer turned out to have applied the step whose gradients this worker holds."""
+
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveFailed:
     """A collective, the commit barrier, a connection or a vote failed."""
 
@@ -117,6 +124,7 @@ WorkerMachineEvent = (
     StepStarted
     | GradientsCompleted
     | BarrierPassed
+    | PeerCommitted
     | CollectiveFailed
     | UpdateTorn
     | BlockEnded

@@ -24,6 +24,7 @@ Usage
   `CopyCompleted`. After a roll or a copy, the worker continues from the start of step `step_count`, with that
   step's state record. ServeState is returned as well if other workers need this one's state. After a roll it is
   returned by `BlockEnded`, when the state has reached the target step.
+- A roll may also precede `Connected`: `PeerCommitted` -> ApplyUpdate(roll=True), then `BlockEnded`.
 - If the plan is a rollback, `VotesCounted` returns LoadCheckpoint, and the worker waits to be killed.
 - A mirrored rank sends `GradientsCompleted` only after its mirror has acknowledged the step, or the wait has
   timed out. Before `Connected`, the owner sets `mirrored`: from a lookup if `needs_mirror`, and otherwise
@@ -55,6 +56,7 @@ from keepstep.core.worker.events import (
     Interrupted,
     Leave,
     LoadCheckpoint,
+    PeerCommitted,
     PlanAnnounced,
     PlanDue,
     Publish,
@@ -286,11 +288,21 @@ class WorkerMachine(PlannedSwitch):
         self.phase = WorkerPhase.WAIT if failed else WorkerPhase.RUN
         return []
 
+    def _roll_before_vote(self, event: PeerCommitted) -> list[WorkerAction]:
+        assert self.generation is not None
+        if event.generation != self.generation.number:
+            return []
+        self.phase = WorkerPhase.ROLLING_FORWARD
+        return [ApplyUpdate(roll=True)]
+
     def _end_roll(self, event: BlockEnded) -> list[WorkerAction]:
         self._commit()
         failed, self._failed_masked = self._failed_masked, False
         if self.next_generation is not None:
             return self._enter_next()
+        if self.recovery_plan is None:  # it has yet to vote
+            self.phase = WorkerPhase.WAIT if failed else WorkerPhase.CONNECT
+            return []
         self.phase = WorkerPhase.WAIT if failed else self._training_phase()
         return [] if failed else self._serve()
 
@@ -507,9 +519,13 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.ABORTING, BlockEnded): _M._reach_safe_point,
     (None, SafePointReached): _M._ignore,
     # vote and recovery plan; results for a superseded generation are ignored
+    (_P.CONNECT, PeerCommitted): _M._roll_before_vote,
     (_P.CONNECT, Connected): _M._connect,
     (_P.VOTE, VotesCounted): _M._count_votes,
     (_P.RECEIVE, CopyStarted): _M._start_copy,
     (_P.RECEIVE, CopyCompleted): _M._complete_copy,
-    **{(None, late): _M._ignore for late in (Connected, VotesCounted, CopyStarted, CopyCompleted)},
+    **{
+        (None, late): _M._ignore
+        for late in (PeerCommitted, Connected, VotesCounted, CopyStarted, CopyCompleted)
+    },
 }

@@ -3,11 +3,12 @@
 The recovery thread (`transparent/recovery.py`) gathers the facts and executes the actions. The model check
 (`tests/model/`) calls the same rules for restarts and stashes, and breaks each condition in turn. The order is:
 
-1. Before it connects: `replaced_ranks`, `before_vote`, and after a stash `after_early_stash`.
+1. While the replacements warm up: `replaced_ranks` and `wants_early_restart`. The survivors then exchange reports,
+   and call `before_vote`, and after a stash `after_early_stash`.
 2. With the recovery plan: `after_vote`.
 3. With the replay plan: `after_agreement`, and before a replay `state_to_serve`.
 
-A fact that takes a lock is passed as a function, which is called only if the decision depends on it.
+A fact that takes a lock or a lookup is passed as a function, which is called only if the decision depends on it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.core.worker.events import RebuildState, ReceiveState, ServeState
 from keepstep.core.worker.replay_plan import ReplayPlan
 
+REPORT_ROUNDS = 2  # the second shows whether all survivors have caught up
 _CANNOT_REPLAY = "it cannot replay the collectives that the replacement needs"
 
 
@@ -58,13 +60,37 @@ class Replay:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SurvivorReport:
+    """The position of a survivor whose log is frozen. It cannot enter or pass a commit barrier before the vote.
+
+    Attributes:
+        lineage: The digest of its state.
+        next_lineage: That after its update, if it has entered the commit barrier.
+        wants_restart: The result of `wants_early_restart`.
+        saw_lost_rank_behind: It has found `lineage`, but not `next_lineage`, in the mirror of a replaced rank.
+    """
+
+    lineage: str
+    next_lineage: str | None
+    wants_restart: bool
+    saw_lost_rank_behind: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReportAgain:
+    """Exchange reports once more. If the rank `rolls`, it first applies its update and drops its log."""
+
+    rolls: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RankAfterVote:
     """A worker that runs a rank in `generation`, whose recovery plan is no rollback.
 
     Attributes:
         sources: The members that hold its shard at the plan's step.
         is_replacement: It has yet to get its state.
-        is_stale: It has been a donor in the middle of its step segment.
+        is_stale: It has been a donor in the middle of its step segment. A roll ends that segment.
     """
 
     worker: int
@@ -90,53 +116,66 @@ class RankAfterVote:
 # ---- before the vote ----------------------------------------------------------------------------
 
 
-def replaced_ranks(
-    generation: Generation,
-    settled: Generation | None,
-    *,
-    has_gradients: bool,
-    needs_mirror: bool,
-    is_stale: bool,
-) -> set[int]:
-    """Return the ranks whose warm-up this rank may use for its own restart. It is empty if it must vote first.
+def replaced_ranks(generation: Generation, settled: Generation, *, needs_mirror: bool) -> set[int]:
+    """Return the ranks whose warm-up the survivors may use for their restarts. It is empty if they must vote first.
 
     Args:
         settled: The last generation in which the worker could train.
-        has_gradients: It has entered the commit barrier.
-        needs_mirror: Its state is missing or may be old.
-        is_stale: See `RankAfterVote`.
+        needs_mirror: Its state may be old, because it has been a donor.
     """
-    # A replacement has no log yet. A migration's target has already warmed up, and its donor must serve it.
-    if settled is None or generation.donors:
-        return set()
-    # Another rank may have passed the barrier, and the plan then needs these gradients.
-    if has_gradients:
+    # A migration's target has already warmed up, and its donor must serve it.
+    if generation.donors:
         return set()
     # Only the vote can tell whether the state of a former donor is worth keeping.
-    if needs_mirror or is_stale:
+    if needs_mirror:
         return set()
     changed = changed_ranks(settled.ranks, generation.ranks)
     # A donor that gets its rank back needs no warm-up.
     return {rank for rank in changed if generation.ranks[rank] not in settled.donors}
 
 
-def before_vote(
-    replaced: Set[int], *, must_restart: Callable[[Set[int]], bool], snapshot_has_sets: Callable[[], bool]
-) -> KeepState | None:
-    """Prepare to restart while the replacements warm up, if the vote could only lead to the same restart.
+def wants_early_restart(*, must_restart: bool, snapshot_has_sets: Callable[[], bool]) -> bool:
+    """Return whether the rank should restart while the replacements warm up, unless it rolls.
 
     Args:
-        replaced: The result of `replaced_ranks`.
-        must_restart: Whether the rank's log cannot serve new workers of the given ranks.
+        must_restart: Its log cannot serve new workers of the replaced ranks.
         snapshot_has_sets: Whether its last committed snapshot holds the replica sets.
     """
-    if not replaced or not must_restart(replaced):
-        return None
     # New workers find a replica's stash by the sets. Until snapshots hold them, they learn them from survivors.
-    if not snapshot_has_sets():
+    return must_restart and snapshot_has_sets()
+
+
+def before_vote(
+    own: SurvivorReport,
+    reports: Sequence[SurvivorReport],
+    *,
+    job_has_mirrors: bool,
+    mirror_has_gradients: Callable[[], bool],
+) -> ReportAgain | KeepState | None:
+    """Prepare to restart once all survivors are at the same step, because a stash holds only one.
+
+    Args:
+        reports: Those of all survivors, including `own`.
+        mirror_has_gradients: Whether the rank's own mirror reaches its `next_lineage`.
+    """
+    if not any(report.wants_restart for report in reports):
+        return None
+    lineages = {report.lineage for report in reports}
+    if len(lineages) > 1:
+        # A survivor that has applied this rank's pending update has passed the barrier, so all ranks had entered it.
+        return ReportAgain(rolls=own.next_lineage in lineages)
+    if not own.wants_restart:
+        return None
+    # A lost rank may have passed the barrier alone. Its mirror then drops the survivors' step, so they must follow it.
+    if job_has_mirrors and _may_have_passed_barrier(reports) and not mirror_has_gradients():
         return None
     # The replicas decide on their own, so all of them may restart.
     return KeepState(replica_stays=False)
+
+
+def _may_have_passed_barrier(reports: Sequence[SurvivorReport]) -> bool:
+    """Return False if some rank has not entered the barrier. A rank logs its gradients before it does."""
+    return all(report.next_lineage is not None and not report.saw_lost_rank_behind for report in reports)
 
 
 def after_early_stash(*, is_stored: bool) -> Restart | None:
@@ -156,7 +195,7 @@ def after_vote(own: RankAfterVote) -> Restart | AgreeOnReplay:
     if own.receives and not own.is_replacement:
         return Restart("its state is older than that of the other ranks")
     # The ranks may have recomputed results that a stale worker's script has already seen.
-    if own.course is Course.KEEP and own.is_stale:
+    if own.is_stale:
         reason = "the other ranks have continued its step with a migration target"
         return Restart(reason, _keep_state(own, restart={own.rank}))
     # A rank that rolls has dropped its log, and must not become the holder of its entries.
@@ -194,12 +233,12 @@ def state_to_serve(
 # ---- stashes ------------------------------------------------------------------------------------
 
 
-def must_stash(action: KeepState, *, has_state: bool, is_mirrored: bool) -> bool:
+def must_stash(action: KeepState, *, is_mirrored: bool) -> bool:
     """Return whether an agent must hold the rank's tensors. The caller writes only what none holds yet.
 
     A replica that stays is enough, except for a mirrored rank, which may have tensors that its replicas lack.
     """
-    return has_state and (is_mirrored or not action.replica_stays)
+    return is_mirrored or not action.replica_stays
 
 
 def _keep_state(own: RankAfterVote, restart: Set[int]) -> KeepState:

@@ -9,7 +9,12 @@ from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.takeover import KeepState, must_stash
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.mirroring.sources import is_stored, restorable
-from keepstep.transparent.mirroring.stash import stash_rank, stash_shared, stash_tensors
+from keepstep.transparent.mirroring.stash import (
+    stash_captured_shared,
+    stash_rank,
+    stash_shared,
+    stash_tensors,
+)
 from keepstep.transparent.tensors import TensorState, zero
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.transparent.tensors.traits import defers_update
@@ -46,6 +51,7 @@ class TransparentMirror:
         self._lookup = MirrorLookup(session, self._assignment, restorable)
         self._followed: Generation | None = None
         self._begun: Lineage | None = None
+        self._logged_step = 0  # to which the last update that was sent leads
         self._awaited_decision = False
         self._failure = ""  # the latest; it outlasts the assignment, which the controller may withdraw
         self._gave_up = self._has_hook_tables = False
@@ -105,6 +111,7 @@ class TransparentMirror:
         contents = self._tensors.mirroring.mirrored_contents()
         if point.has_arguments:
             self._mirror.note_arguments(optimizer)
+        self._logged_step = lineage.step
         for _ in range(_NODES_PER_STEP):
             node = self._assignment.node
             self._mirror.log_update(
@@ -167,6 +174,22 @@ class TransparentMirror:
             return None
         return digest_of(shard_of(self._tensors.mirroring.mirrored_optimizers()).contents(), CODEC) == digest
 
+    def complete_logged_update(self, generation: int) -> bool:
+        """After `before_restart`, stash the shared tensors of an uncommitted update. Returns False if that fails.
+
+        Once all ranks have restarted, the plan includes that update if all their mirrors hold it.
+        """
+        session = self._session
+        if self._logged_step <= session.machine.step_count:
+            return True
+        assert session.rank is not None
+        try:
+            stash_captured_shared(session, self._tensors, session.rank, generation)
+        except MirrorError as error:
+            session.log(f"cannot leave the tensors that the last logged update omits with the agent: {error}")
+            return False
+        return True
+
     def before_restart(self, generation: int, action: KeepState) -> bool:
         """Make sure that this worker's successor finds its tensors. Returns whether they replace a lost mirror.
 
@@ -174,9 +197,7 @@ class TransparentMirror:
         """
         session, node = self._session, self._assignment.node
         rank, lineage = session.rank if node else stash_rank(self._tensors), session.machine.lineage
-        if rank is None or not must_stash(
-            action, has_state=session.machine.has_state, is_mirrored=bool(node)
-        ):
+        if rank is None or not must_stash(action, is_mirrored=bool(node)):
             return False
         digest, own = self._mirror.digest if node and self._begun == lineage else "", session.identity.node
         if node:

@@ -81,13 +81,25 @@ def stash_shared(session: Session, tensors: TensorState, rank: int, generation: 
     with tensors.serving.served_tensors() as served_tensors:
         if served_tensors is None:
             raise MirrorError("it has not made an update yet")
-        pieces = {shared_tensors.PREFIX + name: served_tensors.pieces[HELD + name] for name in fingerprints}
-        size_bytes = sum(data.numel() for data in pieces.values())
-        writer = session.mirrors.writer(session.identity.node, rank, generation, size_bytes)
-        with contextlib.closing(writer):
-            for key, data in pieces.items():
-                if not _put(writer, key, data, session.machine.step_count, timeout_s(session, "copy")):
-                    raise MirrorError(writer.reason)
+        _put_shared(
+            session, {name: served_tensors.pieces[HELD + name] for name in fingerprints}, rank, generation
+        )
+
+
+def stash_captured_shared(session: Session, tensors: TensorState, rank: int, generation: int) -> None:
+    """Like `stash_shared`, for the commit point at which the training thread is waiting."""
+    if pieces := tensors.mirroring.captured_for_peers():
+        _put_shared(session, pieces, rank, generation)
+
+
+def _put_shared(session: Session, pieces: Mapping[str, Tensor], rank: int, generation: int) -> None:
+    size_bytes = sum(data.numel() for data in pieces.values())
+    writer = session.mirrors.writer(session.identity.node, rank, generation, size_bytes)
+    with contextlib.closing(writer):
+        for fingerprint, data in pieces.items():
+            key = shared_tensors.PREFIX + fingerprint
+            if not _put(writer, key, data, session.machine.step_count, timeout_s(session, "copy")):
+                raise MirrorError(writer.reason)
 
 
 def _put(writer: MirrorWriter, key: str, data: Tensor, step: int, limit_s: float) -> bool:

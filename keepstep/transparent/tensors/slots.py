@@ -387,6 +387,11 @@ class Slots:
         """Return the entries of this capture that a mirror would get at every step, unless a peer holds them too."""
         return [entry for entry in self._guarded if _is_shareable(entry) and entry not in self._logged]
 
+    def captured_for_peers(self) -> dict[str, Tensor]:
+        """Before `hold`, return those of the `contents` that other ranks may have left out of their mirrors."""
+        names = {entry.fingerprint for entry in self._touched if _is_shareable(entry)}
+        return {name: data for name, data in self.contents().items() if name in names} if names else {}
+
     def held_for_peers(self) -> list[str]:
         """Return the fingerprints of the held storages that other ranks may have left out of their mirrors."""
         return [held.fingerprint for entry, held in self.held.items() if held.copied and _is_shareable(entry)]

@@ -55,6 +55,11 @@ class StateMirroring:
         shared = set(() if self._capturer.current is None else self._capturer.current.shared)
         return {name: data for name, data in self._served.slots.contents().items() if name not in shared}
 
+    def captured_for_peers(self) -> dict[str, Tensor]:
+        """Between a capture and its update, return the storages that other ranks' mirrors may lack, by fingerprint."""
+        with gpu_waits.watched(), self._served.lock:
+            return self._served.slots.captured_for_peers() if self._peers.is_alone else {}
+
     def held_for_peers(self) -> list[str]:
         """Return the fingerprints of the served storages that other ranks' mirrors may lack. Any thread."""
         with gpu_waits.watched(), self._served.lock:

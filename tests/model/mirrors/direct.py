@@ -1,7 +1,7 @@
 """Adds direct collectives, which NCCL runs on the script's own tensors, to the model with stashed tensors.
 
 Nothing of them is logged, and an abort leaves garbage in their outputs. The added invariants: no script runs on such
-an output, no restart takes the last copy of a shard with it, and a restart that is certain waits for no warm-up.
+an output, and no restart takes the last copy of a shard with it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from keepstep.core.worker.replay_plan import ReplayPlan
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingState, ParkingWorld
 from tests.model.mirrors.store import History
 from tests.model.mirrors.transparent import history_of
-from tests.model.transparent.collectives import NOT_REPLAYABLE, is_donor, number_of, rank_of
+from tests.model.transparent.collectives import NOT_REPLAYABLE, UNUSABLE, is_donor, number_of
 from tests.model.transparent.model import Option
 from tests.model.transparent.world import Post, Worker
 
@@ -62,6 +62,8 @@ class DirectModel(ParkingModel):
             yield from super()._posts(worker, plan)
 
     def reported(self, worker: Worker) -> int:
+        if self.world.has_unusable_logs and worker.launched is not None and number_of(worker) == 1:
+            return UNUSABLE
         return NOT_REPLAYABLE if worker.launched is not None and self.mirror_rules.report_direct else 0
 
     def violation(self, state: ParkingState) -> str:
@@ -78,16 +80,6 @@ class DirectModel(ParkingModel):
             number_of(other) == number_of(worker) and self.active_plan(state, other) is not None
             for _, other in state.live()
         )
-
-    def interrupt(self, state: ParkingState, x: int, generation: Generation) -> None:
-        """Check that a rank can restart early after the job's first fault, if that is a crash."""
-        worker = state.worker(x)
-        is_first_crash = self.faults_spent(state) == 1 and state.budget["crash"] < self.world.crash
-        is_plain = is_first_crash and generation.number == 1 and not (self.world.plan or self.world.is_young)
-        is_certain = is_plain and self.reported(worker) == NOT_REPLAYABLE and worker.machine.attempt is None
-        if is_certain and not any(self.early_restarts(state, worker, generation)):
-            state.bad = f"w{x} must wait for the warm-up although its restart is certain"
-        super().interrupt(state, x, generation)
 
     # ---- replica sets ---------------------------------------------------------------------------
 
@@ -145,6 +137,7 @@ class DirectModel(ParkingModel):
             super().crash(state, x)
             return
         state.workers[x] = None
-        if worker.machine.has_state and (rank := rank_of(worker)) is not None:
+        if worker.machine.has_state:
+            rank = worker.machine.generation.rank_of(x)
             is_stashed = history_of(worker) in self.offers(state, rank)
             state.last_copy_lost |= not (is_stashed or self._holders(state, rank))

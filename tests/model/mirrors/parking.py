@@ -4,7 +4,8 @@ A node takes one rank's worker and the next rank's mirror with it. That rank is 
 tensors or has a new mirror, and again when it trains past what it parked. No recovery may lose a committed step
 unless an exposed rank has crashed.
 
-A survivor may also restart before the vote. It need not, because its stash can fail.
+Before the vote, the survivors exchange reports, and may roll or restart. After the loss of one worker or node, no
+restart may wait for the vote, except in the cases that set `may_restart_late`.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from keepstep.core.types import Generation
-from keepstep.core.worker.events import Interrupted, SafePointReached
+from keepstep.core.types import Generation, Vote
+from keepstep.core.worker.events import PeerCommitted
+from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import compute_replay_plan, must_restart
-from keepstep.core.worker.takeover import KeepState, Restart
+from keepstep.core.worker.takeover import KeepState, Restart, SurvivorReport
 from tests.model.mirrors.store import History, Store
 from tests.model.mirrors.transparent import (
     MirroredState,
     TransparentMirrorModel,
     TransparentMirrorRules,
     history_of,
+    lineage_after,
 )
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.model import Option
@@ -37,11 +40,15 @@ class ParkingWorld(World):
     Attributes:
         mirrored: Whether the ranks have mirrors.
         is_young: The ranks have only just learned the replica sets, so the first snapshots lack them.
+        shares_tensors: Mirrors leave out tensors that peers hold.
+        has_unusable_logs: A rank that has launched a collective makes all ranks restart after the first vote.
     """
 
     nodes: int = 1
     mirrored: bool = True
     is_young: bool = False
+    shares_tensors: bool = False
+    has_unusable_logs: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +56,9 @@ class ParkingRules(TransparentMirrorRules):
     """The rules of parking. A mutant disables one."""
 
     index_last: bool = True  # list parked tensors only when all are stored
+    share_captured: bool = (
+        True  # also leave the shared tensors of an update that is logged, but not committed
+    )
     keep_parked: bool = True  # keep them after the successor has read them
 
 
@@ -63,9 +73,11 @@ class ParkingState(MirroredState):
     parked: tuple[Parked, ...]  # by rank
     exposed: frozenset[int] = frozenset()
     last_copy_lost = False
+    may_restart_late = False
+    shared_steps: frozenset[int] = frozenset()  # whose shared tensors a worker has left with its agent
 
     def key(self) -> int:
-        own = (self.parked, self.exposed, self.last_copy_lost)
+        own = (self.parked, self.exposed, self.last_copy_lost, self.may_restart_late, self.shared_steps)
         return super().key() if self.outcome else hash((super().key(), own))
 
     def park(self, rank: int, parked: Parked) -> None:
@@ -90,6 +102,9 @@ class ParkingModel(TransparentMirrorModel):
         state = ParkingState(self.world)
         state.stores, state.parked = super().empty_state().stores, (Parked(),) * len(self.ranks)
         state.budget["nodes"] = self.world.nodes
+        world = self.world
+        has_one_loss = world.crash + world.nodes == 1 and not (world.flaky or world.plan)
+        state.may_restart_late = not has_one_loss or world.is_young or world.has_unusable_logs
         return state
 
     # ---- faults ---------------------------------------------------------------------------------
@@ -104,6 +119,7 @@ class ParkingModel(TransparentMirrorModel):
         return super().faults_spent(state) + self.world.nodes - state.budget["nodes"]
 
     def lose_node(self, state: ParkingState, x: int, rank: int) -> None:
+        state.may_restart_late |= self._is_outcome_open(state, rank)
         self.crash(state, x)
         state.park(rank, Parked())
         other = (rank + 1) % len(self.ranks)
@@ -115,62 +131,157 @@ class ParkingModel(TransparentMirrorModel):
         super().crash(state, x)
         state.last_copy_lost |= any(not self._holders(state, rank) for rank in state.exposed)
 
+    def _is_outcome_open(self, state: ParkingState, rank: int) -> bool:
+        """Return whether the mirror of a rank that fails holds both the others' step and the next."""
+        steps = {len(worker.updates) for _, worker in state.live() if rank_of(worker) != rank}
+        offered = set(map(len, self.offers(state, rank)))
+        return len(steps) == 1 and all({step, step + 1} <= offered for step in steps)
+
     def _holders(self, state: ParkingState, rank: int) -> list[Worker]:
         shard = self.world.shards[rank]
         return [w for _, w in state.live() if w.machine.shard == shard and w.machine.has_state]
 
-    # ---- parking --------------------------------------------------------------------------------
+    # ---- before the vote ------------------------------------------------------------------------
 
     def settle(self, state: ParkingState) -> None:
         super().settle(state)
         for x, worker in state.live():
             if worker.settled != number_of(worker) and self.active_plan(state, worker) is not None:
-                state.change(x, settled=number_of(worker))
+                state.change(x, settled=number_of(worker), has_voted=False)
 
     def _recovery_thread(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
         if worker.stage == "parking":
             yield f"w{x} has parked its tensors", partial(self.finish_parking, x=x)
             return
         yield from super()._recovery_thread(state, x, worker)
-        for new in state.ledger[number_of(worker) + 1 :]:
-            if x in new.members and new.number in state.announced:
-                yield from self.early_restarts(state, worker, new)
+        if worker.round is not None and worker.machine.phase is WorkerPhase.CONNECT:
+            yield from self._after_reports(state, x, worker)
 
-    def early_restarts(self, state: ParkingState, worker: Worker, new: Generation) -> Iterator[Option]:
-        """Yield the ways in which a worker exits instead of connecting to `new`."""
-        x = worker.machine.worker
-        if worker.machine.masked or (keep_state := self.before_vote(state, worker, new)) is None:
+    def connect(self, state: ParkingState, x: int, generation: Generation) -> None:
+        """Report to the other survivors, as `transparent/survivors.py` does."""
+        state.change(x, round=None, serving=False)
+        worker, number = state.worker(x), generation.number
+        if x in generation.ranks and (worker.settled is not None or worker.has_voted):
+            own = self._replaced(state, worker)
+            if state.exchanges[number].replaced is None:
+                state.exchanges[number] = state.exchanges[number]._replace(replaced=own)
+            agreed = state.exchanges[number].replaced
+            if agreed and rank_of(worker) not in agreed:
+                self._send(state, x, 0, self._report(state, worker) if own == agreed else None)
+                if own == agreed:
+                    return
+        self.join_vote(state, x)
+
+    def join_vote(self, state: ParkingState, x: int) -> None:
+        state.change(x, round=None)
+        super().connect(state, x, state.worker(x).machine.generation)
+
+    def vote(self, state: ParkingState, number: int, vote: Vote) -> None:
+        super().vote(state, number, vote)
+        members = state.ledger[number].members
+        if len(state.exchanges[number].votes) == len(members):
+            state.exchanges[number] = state.exchanges[number]._replace(replaced=None, reports=frozenset())
+            for x, worker in state.live():
+                if x in members and worker.settled is None and number_of(worker) == number:
+                    state.change(x, has_voted=True)
+
+    def _replaced(self, state: ParkingState, worker: Worker) -> frozenset[int]:
+        machine = worker.machine
+        settled = machine.generation if worker.settled is None else state.ledger[worker.settled]
+        return frozenset(
+            self.takeover.replaced_ranks(machine.generation, settled, needs_mirror=machine.needs_mirror)
+        )
+
+    def _report(self, state: ParkingState, worker: Worker) -> SurvivorReport:
+        machine, rank, replaced = worker.machine, rank_of(worker), self._replaced(state, worker)
+        log = self.log_state(rank, len(worker.updates), self.reported(worker))
+        pending = machine.attempt and machine.lineage.extend(machine.attempt).digest
+        index = [other for other in self.ranks if other not in replaced].index(rank)
+        looks = pending and self.world.mirrored and index < len(replaced)
+        found = self._offered_digests(state, sorted(replaced)[index]) if looks else ()
+        return SurvivorReport(
+            lineage=machine.lineage.digest,
+            next_lineage=pending,
+            wants_restart=self.takeover.wants_early_restart(
+                must_restart=must_restart(log, self.members, replaced),
+                snapshot_has_sets=lambda: not self.world.is_young or bool(worker.updates),
+            ),
+            saw_lost_rank_behind=machine.lineage.digest in found and pending not in found,
+        )
+
+    def _offered_digests(self, state: ParkingState, rank: int) -> set[str]:
+        return {lineage_after(history).digest for history in self.offers(state, rank)}
+
+    def _send(self, state: ParkingState, x: int, round: int, report: SurvivorReport | None) -> None:
+        number = number_of(state.worker(x))
+        exchange = state.exchanges[number]
+        state.exchanges[number] = exchange._replace(reports=exchange.reports | {(round, x, report)})
+        state.change(x, round=round)
+
+    def _after_reports(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
+        exchange = state.exchanges[number_of(worker)]
+        reports = {y: report for round, y, report in exchange.reports if round == worker.round}
+        if len(reports) < len(self.ranks) - len(exchange.replaced):
             return
-        label, restart = f"w{x} restarts before the vote", partial(self.restart_early, x=x, new=new)
-        if self.writes_stash(state, worker, keep_state) and self.takeover.after_early_stash(is_stored=True):
-            yield label, partial(restart, parks=True)
-        if self.takeover.after_early_stash(is_stored=self.is_stored(state, worker)):
-            yield label, partial(restart, parks=False)
+        action = None
+        if None not in reports.values():
+            action = self.takeover.before_vote(
+                reports[x],
+                list(reports.values()),
+                job_has_mirrors=self.world.mirrored,
+                mirror_has_gradients=lambda: (
+                    reports[x].next_lineage in self._offered_digests(state, rank_of(worker))
+                ),
+            )
+        if isinstance(action, self.takeover.KeepState):
+            yield from self._early_restarts(state, x, action)
+        elif action is not None and worker.round + 1 < self.takeover.REPORT_ROUNDS:
+            yield f"w{x} reports again", partial(self.report_again, x=x, rolls=action.rolls)
+        else:
+            yield f"w{x} stays for the vote", partial(self.join_vote, x=x)
 
-    def before_vote(self, state: ParkingState, worker: Worker, new: Generation) -> KeepState | None:
-        """Decide with the facts that the worker has once it has entered `new`."""
-        machine, _ = self.machines.step(worker.machine, Interrupted(generation=new))
-        machine, _ = self.machines.step(machine, SafePointReached())
-        replaced = self.takeover.replaced_ranks(
-            new,
-            None if worker.settled is None else state.ledger[worker.settled],
-            has_gradients=machine.attempt is not None,
-            needs_mirror=machine.needs_mirror,
-            is_stale=worker.stale,
-        )
-        log = self.log_state(new.rank_of(machine.worker), len(worker.updates), self.reported(worker))
-        return self.takeover.before_vote(
-            replaced,
-            must_restart=partial(must_restart, log, self.members),
-            snapshot_has_sets=lambda: not self.world.is_young or bool(worker.updates),
-        )
+    def report_again(self, state: ParkingState, x: int, *, rolls: bool) -> None:
+        if rolls:
+            self.check_early_roll(state, x)
+            if state.bad:
+                return
+            self.dispatch(state, x, PeerCommitted(generation=number_of(state.worker(x))))
+            self.update(state, x)
+        self._send(state, x, state.worker(x).round + 1, self._report(state, state.worker(x)))
 
-    def restart_early(self, state: ParkingState, x: int, new: Generation, *, parks: bool) -> None:
-        self.check_early_restart(state, x, new)
+    def _early_restarts(self, state: ParkingState, x: int, action: KeepState) -> Iterator[Option]:
+        """Yield the outcomes of a stash before the vote. It can fail, and so can the lookup that follows it."""
+        worker = state.worker(x)
+        parks = self.writes_stash(state, worker, action)
+        if self.takeover.after_early_stash(is_stored=parks or self.is_stored(state, worker)):
+            yield f"w{x} restarts before the vote", partial(self.restart_early, x=x, parks=parks)
+        else:
+            yield f"w{x} stays for the vote", partial(self.join_vote, x=x)
+        yield f"the stash of w{x} fails", partial(self.fail_stash, x=x)
+
+    def fail_stash(self, state: ParkingState, x: int) -> None:
+        state.may_restart_late = True
+        if self.takeover.after_early_stash(is_stored=False):
+            self.restart_early(state, x, parks=False)
+        else:
+            self.join_vote(state, x)
+
+    def restart_early(self, state: ParkingState, x: int, *, parks: bool) -> None:
+        self.check_early_restart(state, x, state.worker(x).machine.generation)
+        self.leave_shared_tensors(state, x)
         if parks:
             self.begin_parking(state, x)
         else:
             state.workers[x] = None
+
+    # ---- parking --------------------------------------------------------------------------------
+
+    def leave_shared_tensors(self, state: ParkingState, x: int) -> None:
+        if self.world.shares_tensors:
+            worker = state.worker(x)
+            state.shared_steps |= {len(worker.updates)}
+            if worker.stored and self.mirror_rules.share_captured:
+                state.shared_steps |= {len(worker.updates) + 1}
 
     def restart(self, state: ParkingState, x: int, action: Restart) -> None:
         worker = state.worker(x)
@@ -179,7 +290,13 @@ class ParkingModel(TransparentMirrorModel):
             and self.writes_stash(state, worker, action.keep_state)
             and self.is_admitted(state, worker)
         )
+        if not state.may_restart_late:
+            state.bad = f"w{x} has had to wait for the warm-up before its restart"
+        if action.keep_state is not None and not worker.machine.has_state:
+            state.bad = f"w{x} stashes although it has no state"
+            return
         self.check_stash(state, worker, parks=parks)
+        self.leave_shared_tensors(state, x)
         if parks:
             self.check_restart(state, worker)
             self.begin_parking(state, x)
@@ -187,8 +304,7 @@ class ParkingModel(TransparentMirrorModel):
             super().restart(state, x, action)
 
     def writes_stash(self, state: ParkingState, worker: Worker, action: KeepState) -> bool:
-        has_state, is_mirrored = worker.machine.has_state, self.world.mirrored
-        must_stash = self.takeover.must_stash(action, has_state=has_state, is_mirrored=is_mirrored)
+        must_stash = self.takeover.must_stash(action, is_mirrored=self.world.mirrored)
         return must_stash and not self.is_stored(state, worker)
 
     def is_stored(self, state: ParkingState, worker: Worker) -> bool:
@@ -244,9 +360,18 @@ class ParkingModel(TransparentMirrorModel):
 
     # ---- invariants -----------------------------------------------------------------------------
 
+    def check_early_roll(self, state: ParkingState, x: int) -> None:
+        """Check that the step is committed, and that a recovery without restarts is left to the vote."""
+        worker = state.worker(x)
+        if len(worker.updates) == state.committed:
+            state.bad = f"w{x} applies an update that is not committed"
+        elif not any(report.wants_restart for _, _, report in state.exchanges[number_of(worker)].reports):
+            state.bad = f"w{x} rolls early although no rank restarts"
+
     def check_early_restart(self, state: ParkingState, x: int, new: Generation) -> None:
         """Check that the vote would restart the worker too, and that there is a warm-up to overlap with."""
         step = len(state.worker(x).updates)
+        successors = {y for old in state.ledger if (y := old.ranks[new.rank_of(x)]) > x}
         workers = [state.workers[y] for y in new.ranks]
         logs = [
             self.log_state(rank, step, self.reported(other) if other and len(other.updates) == step else 0)
@@ -254,6 +379,8 @@ class ParkingModel(TransparentMirrorModel):
         ]
         if x not in new.ranks or new.rank_of(x) not in compute_replay_plan(logs, self.members).restart:
             state.bad = f"w{x} restarts early although the vote would not restart it"
+        elif any(record.step > step for y in successors for record in state.records[y]):
+            state.bad = f"w{x} restarts early with outdated state"
         elif all(other and other.stage != "warm" for other in workers):
             state.bad = f"w{x} restarts early although no rank warms up"
 
@@ -278,5 +405,8 @@ class ParkingModel(TransparentMirrorModel):
             state.bad = f"w{x} leaves its shard to a donor, whose node may be about to go"
 
     def check_loss(self, state: ParkingState, number: int, target: int | None) -> None:
+        has_peer = any(vote.step is not None for vote in state.exchanges[number].votes)
+        if self.world.shares_tensors and not has_peer and target not in state.shared_steps:
+            state.bad = f"no peer holds the shared tensors of step {target}"
         if not state.last_copy_lost:
             super().check_loss(state, number, target)

@@ -49,7 +49,7 @@ def history_of(worker: Worker) -> History:
     return tuple(zip(worker.machine.lineage.tail, worker.updates, strict=True))
 
 
-def _lineage(history: History) -> Lineage:
+def lineage_after(history: History) -> Lineage:
     return lineage_of(tuple(generation for generation, _ in history))
 
 
@@ -114,14 +114,16 @@ class TransparentMirrorModel(TransparentModel):
         offers = self.offers(state, vote.rank) if vote.mirrored else ()
         stored = {one.lineage for g in state.ledger for one in state.records[g.ranks[vote.rank]]}
         usable = (
-            one for one in map(_lineage, offers) if one.digest in stored or not self.mirror_rules.check_record
+            one
+            for one in map(lineage_after, offers)
+            if one.digest in stored or not self.mirror_rules.check_record
         )
         return replace(vote, mirrored=tuple(usable))
 
     def rebuild(self, state: MirroredState, x: int) -> None:
         worker = state.worker(x)
         lineage = self.decide(state.exchanges[number_of(worker)].votes).lineage
-        found = [one for one in self.offers(state, rank_of(worker) or 0) if _lineage(one) == lineage]
+        found = [one for one in self.offers(state, rank_of(worker) or 0) if lineage_after(one) == lineage]
         if found:
             self.restore_with(state, x, tuple(update for _, update in found[0]))
         else:  # a newer generation has advanced the mirror

@@ -39,6 +39,28 @@ NODE_LOSS = ParkingWorld(shards="ab", segment=UNREPLICATED.segment, steps=2)
 PARKED_CRASH = replace(NODE_LOSS, steps=1, crash=1)
 DIRECT = DirectWorld(shards="aa", segment=SMALL.segment, steps=2, crash=1)
 DIRECT_SHARDS = DirectWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
+THREE_REPLICAS = replace(DIRECT, shards="aaa", steps=1, epilogue=SMALL.segment)
+THREE_SHARDS = replace(DIRECT_SHARDS, shards="abc", segment=UNREPLICATED.segment[:1], crash=0, nodes=1)
+SHARED_TENSORS = replace(DIRECT_SHARDS, shares_tensors=True)
+# The target has committed a step without its donor, which then gets the rank back.
+OUTDATED_DONOR = replace(
+    DIRECT,
+    steps=1,
+    mirrored=True,
+    plan=1,
+    timeout=1,
+    crash=2,
+    opening=(
+        "w0 launches",
+        "PLAN",
+        "TIMEOUT",
+        *(f"w{x} {move}" for move in ("is interrupted", "learns") for x in range(3)),
+        "w2 restores with the tensors of w0",
+        *(f"w{x} {move}" for move in ("launches", "completes", "reaches", "passes") for x in (1, 2)),
+        "CRASH w1",
+        "CRASH w2",
+    ),
+)
 BLOCKED_SHARD = BlockedWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
 BUSY_LAST_COPY = BlockedWorld(shards="aa", segment=SMALL.segment, crash=1, blocks_end=True)
 ONE_QUEUE = OneQueueWorld(shards="aa", segment=SMALL.segment, steps=1, crash=0, flaky=1)
@@ -60,15 +82,24 @@ QUICK: dict[str, AnyWorld] = {
     "transparent mirrors: one rank, a retried step, a crash": ALONE,
     "transparent mirrors: one rank, migration, a crash": replace(ALONE, flaky=0, plan=1),
     "parking: a lost node": NODE_LOSS,
+    "parking: three replicas that can replay": ParkingWorld(shards="aaa", segment=()),
     "direct: replicas, a crash": DIRECT,
     "direct: replicas, a spurious failure": replace(DIRECT, crash=0, flaky=1),
     "direct: replicas, a crash in the first steps": replace(DIRECT, is_young=True),
     "direct: mirrored shards, a crash": DIRECT_SHARDS,
     "direct: replicas, migration, a crash": replace(DIRECT, plan=1),
     "direct: replicas, forced migration": replace(DIRECT, steps=1, crash=0, plan=1, timeout=1),
+    "direct: shards, forced migration": replace(
+        THREE_SHARDS, shards="ab", mirrored=False, nodes=0, plan=1, timeout=1
+    ),
+    "direct: an outdated donor survives alone": OUTDATED_DONOR,
     "direct: three mirrored replicas, a lost node": replace(
         DIRECT_SHARDS, shards="aaa", segment=SMALL.segment, crash=0, nodes=1
     ),
+    "direct: three replicas, a crash around the barrier": THREE_REPLICAS,
+    "direct: three mirrored shards, a lost node": THREE_SHARDS,
+    "direct: shared tensors, a crash": SHARED_TENSORS,
+    "direct: unusable logs, a crash": replace(DIRECT, steps=1, has_unusable_logs=True),
     "one queue: a spurious failure": ONE_QUEUE,
     "one queue: a crash": replace(ONE_QUEUE, crash=1, flaky=0),
     "blocked: mirrored shards, a crash": BLOCKED_SHARD,
@@ -186,11 +217,12 @@ MUTANTS = {
     "one queue: await consents": _without(ONE_QUEUE, "output of an aborted collective", await_consents=False),
     "stash last copy": _without(DIRECT, "is lost although", takeover=NO_STASH),
     "stay in barrier": _without(
-        NODE_LOSS, "is lost although", takeover=mutated("replaced_ranks: has_gradients = False")
+        NODE_LOSS, "is lost although", takeover=mutated("before_vote: job_has_mirrors = False")
     ),
     "stash before the vote": _without(
         DIRECT, "is lost although", takeover=mutated("after_early_stash: is_stored = True")
     ),
+    "share captured": _without(SHARED_TENSORS, "no peer holds", share_captured=False),
     "read replica": _without(DIRECT, "is lost although", read_replica=False),
     "end blocked": _without(BLOCKED_SHARD, "training does not resume", end_blocked=False),
     "spare last copy": _without(BUSY_LAST_COPY, "is lost although", spare_last_copy=False),

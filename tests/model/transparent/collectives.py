@@ -7,6 +7,7 @@ any later time, or never if it is interrupted first.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from keepstep.core.worker.phase import WorkerPhase as P
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
@@ -14,6 +15,7 @@ from tests.model.transparent.world import Collective, Post, Result, Rules, State
 
 CONNECTED = (P.RUN, P.IN_BARRIER, P.UPDATE, P.ROLLING_FORWARD)
 NOT_REPLAYABLE = -1  # in place of a log's length
+UNUSABLE = -2  # likewise: a log with a problem, for which all ranks restart
 
 
 def rank_of(worker: Worker) -> int | None:
@@ -65,10 +67,15 @@ class Collectives:
         key = (logs, step)
         if key not in self._replay_plans:
             states = [self.log_state(rank, step, count) for rank, count in logs]
-            self._replay_plans[key] = compute_replay_plan(states, self.members)
+            plan = compute_replay_plan(states, self.members)
+            if any(count == UNUSABLE for _, count in logs):
+                plan = replace(plan, restart=frozenset(self.ranks))
+            self._replay_plans[key] = plan
         return self._replay_plans[key]
 
     def log_state(self, rank: int, step: int, reported: int) -> LogState:
+        if reported == UNUSABLE:
+            return LogState(rank, rank, {})
         if reported == NOT_REPLAYABLE:
             return LogState(rank, rank, {}, is_replayable=False)
         completed, channels = self.script(step)[:reported], {}

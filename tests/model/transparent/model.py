@@ -47,6 +47,8 @@ class TransparentModel(Workers):
             state.change(x, stage="segment")
             state.records[x] = (Record(0, Lineage().digest, None),)
         self.settle(state)
+        for wanted in self.world.opening:
+            (state,) = (new for label, new, _ in self.moves(state) if label.startswith(wanted))
         return state
 
     def moves(self, state: State) -> Iterator[tuple[str, State, bool]]:

@@ -44,6 +44,7 @@ class World:
 
     The script runs `segment` and updates, `steps` times. It then runs `epilogue` and exits. A `timeout` forces
     a planned switch. If `fine`, the training thread's actions at a commit point are separate moves.
+    The search starts after the moves in `opening`, for situations that take too many faults to search for.
     """
 
     shards: str
@@ -55,6 +56,7 @@ class World:
     plan: int = 0
     timeout: int = 0
     fine: bool = False
+    opening: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,6 +140,8 @@ class Worker(NamedTuple):
     serving: bool = False
     stale: bool = False  # it has voted as a donor from within a segment
     settled: int | None = None  # the last generation in which it could train, if the model has early restarts
+    has_voted: bool = False  # as a replacement, in a generation whose members had all connected
+    round: int | None = None  # of the survivors' reports, while it waits for them
     knows_sets: bool = True  # the replica sets
 
 
@@ -156,6 +160,8 @@ class Exchange(NamedTuple):
     votes: frozenset[Vote] = frozenset()
     logs: frozenset[tuple[int, int]] = frozenset()  # (rank, completed collectives)
     posts: frozenset[Post] = frozenset()
+    replaced: frozenset[int] | None = None  # according to the first survivor to connect
+    reports: frozenset[tuple[int, int, object]] = frozenset()  # (round, worker, its `SurvivorReport` or None)
     has_sets: bool = False  # a member has published the replica sets
 
 

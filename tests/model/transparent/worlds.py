@@ -54,7 +54,7 @@ MUTANTS = {
     "roll is empty": _without(
         replace(SMALL, steps=2, flaky=1),
         STUCK,
-        takeover=mutated("after_vote: own.course is Course.KEEP #2 = True"),
+        takeover=mutated("after_vote: own.course is Course.KEEP = True"),
     ),
     "restart": _without(
         replace(MESH, crash=1), STUCK, takeover=mutated("after_agreement: own.rank in plan.restart = False")

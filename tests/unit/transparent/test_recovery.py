@@ -6,6 +6,7 @@ The state machine, the recovery plan and `TransparentMirror` are real. All other
 from __future__ import annotations
 
 import contextlib
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
@@ -68,6 +69,25 @@ class Lock:
         assert self.depth
 
 
+class Store:
+    """A store in which the other survivor's report equals this rank's, except for the fields in `peer`."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+        self.peer: dict | None = {}
+        self.replaced: list[int] | None = None  # according to an earlier rank
+        self.set = self.values.__setitem__
+        self.check = mock.Mock()
+
+    def compare_set(self, key: str, expected: str, desired: str) -> str:
+        self.values.clear()
+        return desired if self.replaced is None else json.dumps(self.replaced)
+
+    def gather(self, prefix: str, count: int, limit_s: float) -> list[str]:
+        (own,) = (value for key, value in self.values.items() if key.startswith(prefix))
+        return [own, json.dumps(None if self.peer is None else json.loads(own) | self.peer)][:count]
+
+
 class Session:
     """The part of a session that a recovery uses."""
 
@@ -83,7 +103,9 @@ class Session:
             phase=Phase.STEP, enter=lambda phase: setattr(self.segment, "phase", phase)
         )
         self.checks = SimpleNamespace(passed=lambda _: effect("replica check passed"))
-        for name in ("store", "groups", "link", "identity", "mirrors", "log"):
+        self.store = Store()
+        self.directory = SimpleNamespace(has_mirrors=False, mirror_node=lambda _: "")
+        for name in ("groups", "link", "identity", "mirrors", "log"):
             setattr(self, name, mock.Mock())
 
     @property
@@ -178,8 +200,9 @@ class Rank:
         early_abort = mock.Mock(end=lambda: self.effect("end early abort"))
         monkeypatch.setattr(recovery, "EarlyAbort", lambda *_: early_abort)
         monkeypatch.setattr(recovery, "attempt", lambda _, work, *arguments: work(*arguments))
-        monkeypatch.setattr(recovery, "open_fabric", lambda *_: self.effect("connect"))
-        monkeypatch.setattr(recovery, "rendezvous", mock.Mock())
+        monkeypatch.setattr(recovery, "open_fabric", mock.Mock())
+        monkeypatch.setattr(recovery, "timeout_s", mock.Mock())
+        monkeypatch.setattr(recovery, "rendezvous", lambda *_: self.effect("connect"))
         monkeypatch.setattr(recovery, "exchange_votes", self._exchange_votes)
         monkeypatch.setattr(recovery.device_transfer, "decline", lambda _: self.effect("decline transfer"))
         monkeypatch.setattr(rank_mirror, "MirrorAssignment", lambda *_, **__: self.assignment)
@@ -323,9 +346,77 @@ def test_rank_that_can_replay_stays_for_the_vote(survivor):
     assert survivor.connect(PEER_REPLACED) == ["ask log for [0]", "connect"]
 
 
-def test_rank_in_the_commit_barrier_stays_for_the_vote(survivor):
+def test_rank_without_a_mirror_leaves_the_commit_barrier(survivor):
     survivor.session.dispatch(events.GradientsCompleted())
+    assert survivor.connect(PEER_REPLACED) == [*ASKS, *STASHES, "look up 0", EXITS_EARLY]
+
+
+@pytest.mark.parametrize(
+    ("lost_mirror", "own_mirror", "peer", "last_effect"),
+    [
+        ([STEP_0], [], {"saw_lost_rank_behind": False}, EXITS_EARLY),
+        ([STEP_1], [STEP_0, STEP_1], {}, EXITS_EARLY),
+        ([STEP_0, STEP_1], [], {"next_lineage": None}, EXITS_EARLY),
+        ([STEP_0, STEP_1], [], {}, "connect"),
+        ([STEP_1], [STEP_0], {}, "connect"),
+        ([], [], {}, "connect"),
+    ],
+)
+def test_mirrored_rank_stays_in_the_barrier_if_only_it_has_gradients_that_may_be_committed(
+    survivor, monkeypatch, lost_mirror, own_mirror, peer, last_effect
+):
+    digests = [{lineage.digest for lineage in mirror} for mirror in (lost_mirror, own_mirror)]
+    monkeypatch.setattr(recovery, "stored_digests", lambda _, rank, is_mirrored: digests[rank])
+    survivor.assignment.node = "n1"
+    survivor.session.directory = SimpleNamespace(has_mirrors=True, mirror_node=lambda _: "n1")
+    survivor.session.store.peer = peer
+    survivor.session.dispatch(events.GradientsCompleted())
+    assert survivor.connect(PEER_REPLACED)[-1] == last_effect
+
+
+def test_rank_that_cannot_stash_the_shared_tensors_of_its_logged_update_stays(survivor, monkeypatch):
+    monkeypatch.setattr(rank_mirror, "stash_captured_shared", mock.Mock(side_effect=MirrorError("no room")))
+    survivor.assignment.node = "n1"
+    survivor.is_stored = True
+    survivor.thread._mirror._logged_step = 1
+    assert survivor.connect(PEER_REPLACED)[-1] == "connect"
+
+
+def test_rank_in_the_barrier_rolls_if_a_survivor_has_passed_it(survivor):
+    def update() -> None:
+        survivor.effects.append("update")
+        survivor.log_is_trimmed = False
+        survivor.session.dispatch(events.BlockEnded())
+
+    survivor.session.dispatch(events.GradientsCompleted())
+    survivor.session.lock.while_waiting = update
+    survivor.session.store.peer = {"lineage": STEP_1.digest, "next_lineage": None, "wants_restart": True}
+    assert survivor.connect(PEER_REPLACED) == [*ASKS, "update", "ask log for [0]", "connect"]
+    assert survivor.session.todo[-1].vote.lineage == STEP_1
+
+
+def test_rank_stays_for_the_vote_if_a_survivor_remains_at_another_step(survivor):
+    survivor.session.store.peer = {"lineage": STEP_1.digest}
+    assert survivor.connect(PEER_REPLACED) == [*ASKS, *ASKS, "connect"]
+
+
+def test_rank_that_disagrees_on_the_replaced_ranks_sends_an_empty_report(survivor):
+    survivor.session.store.replaced = [2]
     assert survivor.connect(PEER_REPLACED) == ["connect"]
+    assert survivor.session.store.values["survivors/0/1"] == "null"
+
+
+def test_rank_stays_for_the_vote_after_an_empty_report(survivor):
+    survivor.session.store.peer = None
+    assert survivor.connect(PEER_REPLACED) == [*ASKS, "connect"]
+
+
+def test_replacement_that_has_voted_lets_no_survivor_wait_for_its_report(replacement):
+    replacement.copy_completes = False
+    replacement.vote(SELF_REPLACED)
+    replacement.session.store.replaced = [0]
+    assert replacement.connect(Generation(number=2, ranks=(5, 4, 2))) == ["connect"]
+    assert replacement.session.store.values["survivors/0/0"] == "null"
 
 
 @pytest.mark.parametrize(
@@ -358,7 +449,8 @@ def test_former_source_stays_for_the_vote(survivor):
 
 def test_stale_source_stays_for_the_vote(survivor):
     survivor.migration.stale = True
-    assert survivor.connect(PEER_REPLACED) == ["connect"]
+    survivor.vote(SELF_MIGRATES)
+    assert survivor.connect(Generation(number=2, ranks=(3, 1, 2))) == ["connect"]
 
 
 def test_source_that_gets_its_rank_back_is_no_replacement(survivor):
@@ -372,9 +464,11 @@ def test_replacements_count_from_the_last_generation_in_which_the_rank_resumed(s
     assert survivor.connect(Generation(number=2, ranks=(3, 1, 5))) == ["ask log for [0, 2]", "connect"]
 
 
-def test_facts_of_the_state_machine_are_read_under_the_lock(survivor):
-    type(survivor.migration).stale = property(lambda _: survivor.effect("ask if stale", True))
-    assert survivor.connect(PEER_REPLACED) == ["ask if stale under the lock", "connect"]
+def test_facts_of_the_state_machine_are_read_under_the_lock(survivor, monkeypatch):
+    monkeypatch.setattr(
+        WorkerMachine, "needs_mirror", property(lambda _: survivor.effect("ask if old", True))
+    )
+    assert survivor.connect(PEER_REPLACED)[0] == "ask if old under the lock"
 
 
 # ---- after the vote -----------------------------------------------------------------------------
@@ -396,6 +490,7 @@ def test_survivor_serves_nothing_after_a_spurious_failure(survivor):
 def test_rank_that_rolls_agrees_after_its_update(survivor):
     def update() -> None:
         survivor.effects.append("update")
+        survivor.migration.stale = False  # as in `after_update`
         survivor.session.dispatch(events.BlockEnded())
 
     survivor.session.dispatch(events.GradientsCompleted())
@@ -494,16 +589,6 @@ def test_rank_whose_mirror_is_lost_stashes_although_a_replica_stays(survivor):
     survivor.restart = {1}
     survivor.assignment.node = "n1"
     assert survivor.vote(PEER_REPLACED) == [KEEPS, *STASHES_FOR_MIRROR, CANNOT_REPLAY]
-
-
-def test_rank_that_has_lost_its_state_stashes_nothing(survivor):
-    def after_votes() -> bool:
-        survivor.session.machine.has_state = False
-        return True
-
-    survivor.restart = {1, 2}
-    survivor.after_votes = after_votes
-    assert survivor.vote(PEER_REPLACED) == [KEEPS, CANNOT_REPLAY]
 
 
 def test_rank_neither_aborts_nor_serves_while_another_restarts(survivor):
