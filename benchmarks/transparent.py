@@ -24,6 +24,7 @@ from benchmarks.support.commit_cpu import commit_cpu
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.drill_cpu import drill_cpu
 from benchmarks.support.history_cpu import history_cpu
+from benchmarks.support.recovery_points import recovery_points
 from benchmarks.support.sharded_recovery import sharded_recovery
 from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, TORCHRUN, SteppedJob, stepped_job
 
@@ -204,7 +205,7 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     return figures
 
 
-SEPARATE_FIGURES = {"trainer_recovery_steps": trainer_recovery}
+SEPARATE_FIGURES = {"trainer_recovery_steps": trainer_recovery, "recovery_over_start": recovery_points}
 
 
 def main(options: Options, only: str | None) -> None:

@@ -21,17 +21,22 @@ RANKS = 2
 STEP_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 60.0
 QUIET_CPU_S = 0.2
+PAUSE_S = 2.0  # for the other rank to reach the point at which it needs a paused one
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
 KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
 
 
 class SteppedJob:
-    """A running job. Between calls, its ranks wait at the end of step `step`, and `reports` has what they sent."""
+    """A running job. Between calls, its ranks wait at the end of step `step`, and `reports` has what they sent.
+
+    A rank that pauses within a step is killed, once per step. `killed_s` has the Unix times of those kills, by step.
+    """
 
     def __init__(self, folder: Path, process: subprocess.Popen[bytes], listener: socket.socket) -> None:
         self.folder = folder
         self.step = 0
         self.reports: dict[int, dict[str, Any]] = {}
+        self.killed_s: dict[int, float] = {}
         self._process = process
         self._listener = listener
         self._waiting: list[socket.socket] = []
@@ -47,7 +52,13 @@ class SteppedJob:
         while len(self.reports) < RANKS:
             connection = self._accept(began_s + STEP_TIMEOUT_S)
             report = json.loads(connection.recv(4096))
-            if report["step"] < self.step:  # repeated after a failure
+            if report.get("is_paused"):
+                if report["step"] not in self.killed_s:
+                    time.sleep(PAUSE_S)
+                    os.kill(report["pid"], signal.SIGKILL)
+                    self.killed_s[report["step"]] = time.time()
+                connection.close()
+            elif report["step"] < self.step:  # repeated after a failure
                 connection.close()
             else:
                 self.reports[report["rank"]] = report

@@ -1,9 +1,10 @@
-"""The job of support/sharded_recovery.py: a compiled FSDP2 transformer that reports to the benchmark after each step."""
+"""A compiled FSDP2 transformer that reports to support/sharded_recovery.py or recovery_points.py after each step."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import time
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ VOCABULARY, BATCH, TOKENS, HEADS = 512, 4, 128, 4
 CHECKPOINT = "checkpoint"
 
 
-def build_model(width: int, layers: int, backend: str) -> nn.Module:
+def build_model(width: int, layers: int, backend: str, device: str) -> nn.Module:
     """Compile and shard each block, and then shard the rest."""
     blocks = [
         nn.TransformerEncoderLayer(width, HEADS, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
@@ -28,10 +29,16 @@ def build_model(width: int, layers: int, backend: str) -> nn.Module:
     ]
     compiled: list[Any] = [torch.compile(block, backend=backend, fullgraph=True) for block in blocks]
     model = nn.Sequential(nn.Embedding(VOCABULARY, width), *compiled, nn.Linear(width, VOCABULARY))
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    mesh = init_device_mesh(device, (dist.get_world_size(),))
     for module in (*compiled, model):
         fully_shard(module, mesh=mesh)
     return model
+
+
+def pause(options: argparse.Namespace, step: int, point: str) -> None:
+    """Let the benchmark kill rank 1 here, if it has asked for that."""
+    if f"{step}:{point}" in options.pause and dist.get_rank() == 1:
+        end_turn(options.address, rank=1, step=step, is_paused=True)
 
 
 def main() -> None:
@@ -41,10 +48,16 @@ def main() -> None:
     parser.add_argument("--layers", type=int, required=True)
     parser.add_argument("--backend", required=True, help="of torch.compile")
     parser.add_argument("--save-step", type=int, help="write a checkpoint after this step")
+    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
+    parser.add_argument("--setup", type=float, default=0.0, help="seconds that stand for loading a model")
+    parser.add_argument("--pause", action="append", default=[], metavar="STEP:POINT")
     options = parser.parse_args()
-    dist.init_process_group("gloo")
+    if options.device == "cuda":
+        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl" if options.device == "cuda" else "gloo")
+    time.sleep(options.setup)
     torch.manual_seed(0)
-    model = build_model(options.width, options.layers, options.backend)
+    model = build_model(options.width, options.layers, options.backend, options.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     step = 0
     if os.path.exists(CHECKPOINT):
@@ -55,9 +68,12 @@ def main() -> None:
     while True:
         step += 1
         choice = torch.Generator().manual_seed(1000 * step + dist.get_rank())
-        tokens = torch.randint(VOCABULARY, (BATCH, TOKENS), generator=choice)
+        tokens = torch.randint(VOCABULARY, (BATCH, TOKENS), generator=choice).to(options.device)
+        pause(options, step, "forward")
         loss = nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.roll(1, 1).flatten())
+        pause(options, step, "backward")
         loss.backward()
+        pause(options, step, "capture")
         optimizer.step()
         optimizer.zero_grad()
         if step == options.save_step:
