@@ -307,10 +307,12 @@ class RecoveryThread:
     def _restart_if_stored(self, generation: Generation, keep_state: takeover.KeepState) -> None:
         session = self._session
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
+        follow_mirror = session.on_announce  # a stash stops the mirror, because it expects an exit
         is_complete = self._keep_state(generation, keep_state)
         is_found = stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned)
         if restart := takeover.after_early_stash(is_stored=is_found and is_complete):
             self._restart(generation, restart)
+        session.on_announce = follow_mirror  # the vote may let this rank roll and train on
 
     def _keep_state(self, generation: Generation, action: takeover.KeepState) -> bool:
         """Stash what no agent holds. Returns False if the update that the mirror has logged stays incomplete."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 
 from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
@@ -49,6 +50,7 @@ class TransparentMirror:
         )
         self._mirror = self._assignment.mirror
         self._lookup = MirrorLookup(session, self._assignment, restorable)
+        self._stashing = threading.Lock()
         self._followed: Generation | None = None
         self._begun: Lineage | None = None
         self._logged_step = 0  # to which the last update that was sent leads
@@ -195,6 +197,11 @@ class TransparentMirror:
 
         A lost node takes other ranks' mirrors with it, and those ranks cannot build new ones in mid-segment.
         """
+        # After a NaN, the training thread stashes too. A second writer would drop the index of a complete stash.
+        with self._stashing:
+            return self._stash(generation, action)
+
+    def _stash(self, generation: int, action: KeepState) -> bool:
         session, node = self._session, self._assignment.node
         rank, lineage = session.rank if node else stash_rank(self._tensors), session.machine.lineage
         if rank is None or not must_stash(action, is_mirrored=bool(node)):

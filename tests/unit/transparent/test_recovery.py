@@ -105,7 +105,7 @@ class Session:
         self.checks = SimpleNamespace(passed=lambda _: effect("replica check passed"))
         self.store = Store()
         self.directory = SimpleNamespace(has_mirrors=False, mirror_node=lambda _: "")
-        for name in ("groups", "link", "identity", "mirrors", "log"):
+        for name in ("groups", "link", "identity", "mirrors", "log", "on_announce"):
             setattr(self, name, mock.Mock())
 
     @property
@@ -379,7 +379,9 @@ def test_rank_that_cannot_stash_the_shared_tensors_of_its_logged_update_stays(su
     survivor.assignment.node = "n1"
     survivor.is_stored = True
     survivor.thread._mirror._logged_step = 1
+    follow_mirror = survivor.session.on_announce
     assert survivor.connect(PEER_REPLACED)[-1] == "connect"
+    assert survivor.session.on_announce is follow_mirror
 
 
 def test_rank_in_the_barrier_rolls_if_a_survivor_has_passed_it(survivor):
