@@ -131,7 +131,9 @@ def stepped_job(
         listener.bind(address)
         listener.listen()
         listener.settimeout(1.0)
-        environment = os.environ | {"PYTHONPATH": str(SCRIPT.parents[2])}
+        # The CUDA stub is loaded through the inherited path.
+        paths = filter(None, (str(SCRIPT.parents[2]), os.environ.get("PYTHONPATH")))
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
         process = subprocess.Popen(
             command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT
         )
