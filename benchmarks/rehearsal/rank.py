@@ -141,7 +141,7 @@ class SimulatedWorker:
 
     def _start(self, generation: Generation) -> None:
         start_fresh(self._session, generation)
-        self._collectives.connect(generation)
+        self._collectives.reconnector.connect(generation)
         self._session.dispatch(worker_events.Connected(generation=generation.number))
         self._create_groups()
         self._start_recovery_thread()
@@ -151,7 +151,7 @@ class SimulatedWorker:
     def _start_recovery_thread(self) -> None:
         self._recovery = RecoveryThread(
             self._session,
-            self._collectives,
+            self._collectives.reconnector,
             self._tensors,
             self._faults,
             self._progress,
@@ -170,7 +170,7 @@ class SimulatedWorker:
                 timeout=timedelta(seconds=DEFAULT_GROUP_TIMEOUT_S),
             )
             request = NcclRequest(is_lazy=True) if group.uses_nccl else None
-            spec = self._collectives.create_group(options, request).spec
+            spec = self._collectives.groups.create_group(options, request).spec
             if group.is_used:
                 self._used_groups.append(spec)
             if not group.uses_nccl:
@@ -221,7 +221,7 @@ class SimulatedWorker:
                 site="train.py",
                 heap=(tensors.shard_contents(self._rank, lineage),),
                 tensors=(peers.export(),),
-                groups=self._collectives.state(),
+                groups=self._collectives.groups.state(),
             ),
             WarmupRoute(),
         )
@@ -314,8 +314,8 @@ class SimulatedWorker:
         assert lineage is not None
         planned = fetch.retry_lookup(lambda: fetch.fetch_record(session, self._rank, lineage.digest))
         self._record = self._codec.decode(_required(planned))
-        self._collectives.load_state(self._record.state.groups)
-        self._collectives.go_live()
+        self._collectives.groups.load_state(self._record.state.groups)
+        self._collectives.issuer.go_live()
         session.warming_up = False
         session.dispatch(worker_events.CopyStarted())
         reader = self._rebuilder._lookup.reader_for(lineage)

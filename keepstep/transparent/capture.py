@@ -146,7 +146,7 @@ class ScriptState:
             site=site,
             heap=snapshot.pages,
             tensors=pages,
-            groups=self.collectives.state(),
+            groups=self.collectives.groups.state(),
             clocks=clocks.read(),
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
@@ -177,7 +177,7 @@ class ScriptState:
         generator_state = generators.host_state()
         external_resources.after_restore(resources)
         generators.set_host_state(generator_state)
-        self.collectives.load_state(state.groups)
+        self.collectives.groups.load_state(state.groups)
         return loss, inexact_reason
 
 

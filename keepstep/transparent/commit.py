@@ -372,7 +372,7 @@ class CommitCoordinator:
         self._saver.finish()
         self._collectives.saves.wait()
         if not (self._uses_barriers and steps):
-            self._collectives.wait_for_direct()
+            self._collectives.reconnector.wait_for_direct()
             self._nan_watch.at_end(steps)
             return
         self._faults.end_block()
@@ -430,7 +430,7 @@ class CommitCoordinator:
 
     def _plan_checksums(self) -> None:
         """Have the update checksummed if an early abort could damage its result."""
-        is_at_risk = self._collectives.has_bypassed_log or gpu_waits.has_one_queue()
+        is_at_risk = self._collectives.reconnector.has_bypassed_log or gpu_waits.has_one_queue()
         self._script.tensors.serving.plan_checksums(is_at_risk=is_at_risk, is_mirrored=self._mirror.covered)
 
     def _may_capture_early(self) -> bool:
@@ -447,7 +447,7 @@ class CommitCoordinator:
         self._uses_barriers = False
         self._inputs.stop()
         self._mirror.close()
-        if self._collectives.misaligned:
+        if self._collectives.watcher.misaligned:
             self._session.unsupported(if_misaligned)
         self._collectives.stop_logging()
 
@@ -612,7 +612,7 @@ class CommitCoordinator:
             self._faults.at("gate")
             if self._try_barrier(generation, final=point is None, has_nan=has_nan):
                 return True
-            if self._collectives.misaligned:
+            if self._collectives.watcher.misaligned:
                 return False
 
     def _try_barrier(self, generation: Generation, *, final: bool, has_nan: bool) -> bool:

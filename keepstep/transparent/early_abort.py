@@ -21,8 +21,8 @@ from keepstep import gpu_waits
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
-from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.connections.link import LINK_ERRORS, poll_scale
+from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.script_hold import hold_script
 from keepstep.transparent.tensors import TensorState
@@ -49,11 +49,11 @@ class EarlyAbort:
     """
 
     def __init__(
-        self, session: Session, collectives: Collectives, tensors: TensorState, mirror: TransparentMirror
+        self, session: Session, reconnector: Reconnector, tensors: TensorState, mirror: TransparentMirror
     ) -> None:
         self.holds_script = False
         self._session = session
-        self._collectives = collectives
+        self._reconnector = reconnector
         self._tensors = tensors
         self._mirror = mirror
         self._lock = threading.RLock()
@@ -66,10 +66,10 @@ class EarlyAbort:
     def begin(self) -> None:
         """Start watching, unless that is done or there is no communicator. The log must be frozen."""
         with self._lock:
-            if self._ended is not None or not self._collectives.nccl_generations():
+            if self._ended is not None or not self._reconnector.nccl_generations():
                 return
             # A rank that has entered the commit barrier has seen all its collectives succeed.
-            self._is_exposed = self._collectives.has_bypassed_log and self._session.machine.attempt is None
+            self._is_exposed = self._reconnector.has_bypassed_log and self._session.machine.attempt is None
             self._ended = threading.Event()
             threading.Thread(
                 target=self._run, args=(self._ended,), name="keepstep-gpu-waits", daemon=True
@@ -112,7 +112,7 @@ class EarlyAbort:
             self._consented.add(generation.number)
             self._expects_abort |= self._is_exposed
             self._hold_if_exposed()
-        for old in self._collectives.nccl_generations():
+        for old in self._reconnector.nccl_generations():
             store.add(_consents_key(old), 1)
 
     def _hold_if_exposed(self) -> None:
@@ -160,7 +160,7 @@ class EarlyAbort:
             session.log(f"the GPU has not answered for {limit_s:g} s, so NCCL is aborted before it is read")
             self._expects_abort |= self._is_exposed
             # The monitor ends the process if this misses its deadline, or if the GPU stays busy.
-            self._collectives.abort_old_communicators(with_current=self._is_emergency)
+            self._reconnector.abort_old_communicators(with_current=self._is_emergency)
         limit_s = timeout_s(session, "abort")
         while not ended.wait(limit_s):
             if gpu_waits.longest_s() > limit_s:
@@ -184,7 +184,7 @@ class EarlyAbort:
     def _ask(self, generation: Generation, limit_s: float) -> bool:
         """Return True once all survivors have consented in `generation`, or False if that no longer matters."""
         session = self._session
-        if not (used := self._collectives.nccl_generations(only_used=True)):
+        if not (used := self._reconnector.nccl_generations(only_used=True)):
             return True
         old = used[-1]  # the earlier ones were aborted before it started
         survivors = len(set(generation.members).intersection(old.ranks))

@@ -29,7 +29,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
-from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.early_abort import EarlyAbort
 from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
@@ -68,7 +68,7 @@ class RecoveryThread:
     def __init__(
         self,
         session: Session,
-        collectives: Collectives,
+        reconnector: Reconnector,
         tensors: TensorState,
         faults: Faults,
         progress: LoopProgress,
@@ -78,7 +78,7 @@ class RecoveryThread:
         self._mirror = mirror
         self.migration = migration
         self._session = session
-        self._collectives = collectives
+        self._reconnector = reconnector
         self._tensors = tensors
         self._faults = faults
         self._progress = progress
@@ -87,7 +87,7 @@ class RecoveryThread:
         self._connect_s = 0.0
         self._device: int | None = None
         self._thread = threading.Thread(target=self._run, name="keepstep-recovery", daemon=True)
-        self.early_abort = EarlyAbort(session, collectives, tensors, mirror)
+        self.early_abort = EarlyAbort(session, reconnector, tensors, mirror)
         self.receiver: Receiver | None = None
         self.verification_due = False
 
@@ -143,10 +143,10 @@ class RecoveryThread:
         started_s = time.monotonic()
         session.segment.enter(Phase.WAITING)
         self.migration.before_connect(generation)
-        self._collectives.disconnect()
+        self._reconnector.disconnect()
         self.early_abort.begin()
         self._tensors.serving.withdraw()
-        self._collectives.save_results()
+        self._reconnector.save_results()
         open_fabric(session, generation)
         assert session.store is not None
         self.early_abort.answer_peers(generation, session.store)
@@ -158,7 +158,7 @@ class RecoveryThread:
         rendezvous(session, generation)
         self._tensors.peers.adopt(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
-            self._collectives.connect(generation)
+            self._reconnector.connect(generation)
         if self.receiver is not None:
             self.receiver.before_vote(is_held=session.store.check([held_key]))
         elif session.machine.needs_mirror:
@@ -200,7 +200,7 @@ class RecoveryThread:
         action = takeover.after_vote(own)
         if isinstance(action, takeover.Restart):
             self._restart(generation, action)
-        plan = self._collectives.agree(generation, recovery_plan.target, keeps=action.keeps_log)
+        plan = self._reconnector.agree(generation, recovery_plan.target, keeps=action.keeps_log)
         match takeover.after_agreement(own, plan):
             case takeover.Restart() as restart:
                 self._restart(generation, restart)
@@ -209,7 +209,7 @@ class RecoveryThread:
 
     def _replay(self, own: takeover.RankAfterVote, action: takeover.Replay, plan: ReplayPlan) -> None:
         session = self._session
-        self._collectives.abort_old_communicators()
+        self._reconnector.abort_old_communicators()
         self.early_abort.end()
         with session.lock:
             requested, session.serving = session.serving, None
@@ -221,7 +221,7 @@ class RecoveryThread:
                 return
             self.receiver = None
             device_transfer.decline(session)
-        self._collectives.start_replay(plan)
+        self._reconnector.start_replay(plan)
         with session.lock:
             if session.segment.phase is Phase.WAITING:
                 session.segment.enter(Phase.STEP)
@@ -272,7 +272,7 @@ class RecoveryThread:
             lineage=lineage.digest,
             next_lineage=next_lineage,
             wants_restart=takeover.wants_early_restart(
-                must_restart=self._collectives.must_restart(replaced),
+                must_restart=self._reconnector.must_restart(replaced),
                 snapshot_has_sets=lambda: self._tensors.peers.are_in_snapshot,
             ),
             saw_lost_rank_behind=lineage.digest in found and next_lineage not in found,

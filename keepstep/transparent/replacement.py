@@ -110,7 +110,7 @@ class Replacement(StateSource):
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Let the recovery thread get the tensors, and carry out any rebuild that it requests."""
         session = self._session
-        self._script.collectives.go_live()
+        self._script.collectives.issuer.go_live()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)
             session.warming_up = False

@@ -95,7 +95,9 @@ class TransparentWorker:
                 self._connect(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
         mirror, migration = TransparentMirror(session, tensors), TransparentMigrationSource(session)
-        recovery = RecoveryThread(session, collectives, tensors, faults, progress, migration, mirror)
+        recovery = RecoveryThread(
+            session, collectives.reconnector, tensors, faults, progress, migration, mirror
+        )
         self._notices: tuple[str, ...] = ()
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
@@ -127,7 +129,7 @@ class TransparentWorker:
             self._source = Replacement(
                 session, script, recovery, rebuilder, codec, self._rank, self._end_takeover
             )
-            collectives.on_diverged = self._source.fail
+            collectives.issuer.on_diverged = self._source.fail
         self._takeover = None if self._source is None else Takeover(script, self._source)
         if stored is not None and start.own_check is not None:
             start.own_check.attach(session, collectives)
@@ -155,7 +157,7 @@ class TransparentWorker:
     def _connect(self, generation: Generation) -> None:
         session = self._session
         try:
-            self._script.collectives.connect(generation)
+            self._script.collectives.reconnector.connect(generation)
         except (RuntimeError, OSError) as error:
             session.groups.abort(f"setup: {error}")
             session.await_restart()
@@ -193,7 +195,7 @@ class TransparentWorker:
         """Create the default process group."""
         if self._session.gpu is not None and options.get("device_id") is not None:
             self._use_gpu(shown_gpu(options["device_id"]))
-        self._script.collectives.init_process_group(original, backend, self._rank, **options)
+        self._script.collectives.groups.init_process_group(original, backend, self._rank, **options)
 
     def _use_gpu(self, gpu: torch.device) -> None:
         self._session.gpu = gpu

@@ -100,7 +100,7 @@ class Resumption(StateSource):
             self._adaptation = RecordAdaptation(
                 self.record, edits, script.tensors.capture.constant_row, merges=merges
             )
-            script.collectives.rename_results(self._adaptation.results)
+            script.collectives.issuer.results.renaming = self._adaptation.results
             if merges:
                 overridden = self._adaptation.results.overridden
                 broadcast_paths.current = broadcast_paths.BroadcastPaths(stored.inputs.texts, overridden)
@@ -208,7 +208,7 @@ class Resumption(StateSource):
         ]
         applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         if self._adaptation is not None:
-            self._script.collectives.rename_results(None)
+            self._script.collectives.issuer.results.renaming = None
             broadcast_paths.current = None
             self.record, (merged, kept) = self._adaptation.finish(), self._adaptation.changes(optimizer)
             applied, ignored = applied + merged, ignored + kept
@@ -237,10 +237,12 @@ class Resumption(StateSource):
         """Connect the script's groups as in a recovery in which every log is empty."""
         session, collectives, header = self._session, self._script.collectives, self._stored.header
         assert self._generation is not None
-        collectives.go_live()
+        collectives.issuer.go_live()
         try:
-            collectives.connect(self._generation)
-            collectives.start_replay(collectives.agree(self._generation, header.step, keeps=False))
+            collectives.reconnector.connect(self._generation)
+            collectives.reconnector.start_replay(
+                collectives.reconnector.agree(self._generation, header.step, keeps=False)
+            )
         except (RuntimeError, OSError, KeepstepError) as error:
             session.groups.abort(f"setup: {error}")
             session.await_restart()

@@ -17,11 +17,9 @@ from keepstep.transparent.collectives.connections.timeouts import (
 from keepstep.transparent.collectives.group_factory import GroupFactory
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.log import LATE_TASK
-from keepstep.transparent.collectives.operations.results import ResultRenaming
 from keepstep.transparent.collectives.operations.scratch import BufferPool
 from keepstep.transparent.collectives.prestart import PrestartRequest
 from keepstep.transparent.collectives.reconnector import Reconnector
-from keepstep.transparent.collectives.tap import Tap
 from keepstep.transparent.collectives.task_waits import TaskWaiter
 from keepstep.transparent.collectives.watcher import WaitWatcher
 from keepstep.transparent.executor_tasks import tasks
@@ -51,58 +49,6 @@ class Collectives:
         self.groups = GroupFactory(session, issuer, self.reconnector, self.watcher.clock, self.saves)
         self._task_waiter = TaskWaiter(issuer.log, issuer, self.watcher.alignment, self.watcher.gives_up)
         self._prestart = PrestartRequest(session)
-
-        # ---- forwarders, until the callers use the parts ----
-        self.take_traffic = self.issuer.take_traffic
-        self.go_live = self.issuer.go_live
-        self.init_process_group = self.groups.init_process_group
-        self.create_group = self.groups.create_group
-        self.state = self.groups.state
-        self.load_state = self.groups.load_state
-        self.disconnect = self.reconnector.disconnect
-        self.save_results = self.reconnector.save_results
-        self.nccl_generations = self.reconnector.nccl_generations
-        self.abort_old_communicators = self.reconnector.abort_old_communicators
-        self.connect = self.reconnector.connect
-        self.must_restart = self.reconnector.must_restart
-        self.agree = self.reconnector.agree
-        self.start_replay = self.reconnector.start_replay
-        self.wait_for_direct = self.reconnector.wait_for_direct
-        self.close = self.reconnector.close
-
-    @property
-    def tap(self) -> Tap | None:
-        """See the issuer."""
-        return self.issuer.tap
-
-    @tap.setter
-    def tap(self, value: Tap | None) -> None:
-        self.issuer.tap = value
-
-    @property
-    def on_diverged(self) -> Callable[[str], None]:
-        """See the issuer."""
-        return self.issuer.on_diverged
-
-    @on_diverged.setter
-    def on_diverged(self, value: Callable[[str], None]) -> None:
-        self.issuer.on_diverged = value
-
-    @property
-    def misaligned(self) -> bool:
-        """See the watcher."""
-        return self.watcher.misaligned
-
-    @property
-    def has_bypassed_log(self) -> bool:
-        """See the reconnector."""
-        return self.reconnector.has_bypassed_log
-
-    def rename_results(self, renaming: ResultRenaming | None) -> None:
-        """Have `renaming` find the results of later calls of `load_results`."""
-        self.issuer.results.renaming = renaming
-
-    # ---- end of the forwarders ----
 
     def take_results(self) -> bytes:
         """Return the results of the current segment, for a warm-up. Call before `problems` and `commit`."""

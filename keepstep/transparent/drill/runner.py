@@ -115,7 +115,7 @@ class DrillRunner(StateSource):
             self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
             with contextlib.suppress(Exception):  # a spare reports that
                 compiler_loading.load_compiler()  # as early as a spare, so that the drill covers it
-            collectives.on_diverged = self._on_diverged
+            collectives.issuer.on_diverged = self._on_diverged
             sandbox.load_history(self.record.route.files)
             self._takeover = Takeover(self._script, self)
 
@@ -138,7 +138,7 @@ class DrillRunner(StateSource):
 
     def init_process_group(self, original: Callable[..., None], backend: str | None, **options: Any) -> None:
         """Create the default process group, which is never connected."""
-        self._script.collectives.init_process_group(original, backend, self._rank, **options)
+        self._script.collectives.groups.init_process_group(original, backend, self._rank, **options)
 
     @property
     def tensor_state(self) -> TensorState:
@@ -230,7 +230,7 @@ class DrillRunner(StateSource):
         with self.handling_errors(as_replacement=False):
             self._process_values = verdict.ProcessValues()
         sys.addaudithook(self._on_audit)
-        self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
+        self._player = self._script.collectives.issuer.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
         if self._case.plan.scope is DrillScope.RESTORE:

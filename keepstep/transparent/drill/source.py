@@ -202,7 +202,7 @@ class DrillSource:
     def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
-        self._recent_steps.end_step(self._script.collectives.take_traffic())
+        self._recent_steps.end_step(self._script.collectives.issuer.take_traffic())
         if self._server is None:
             return
         try:
@@ -414,7 +414,7 @@ class DrillSource:
             self._tapped.awaited_kind = drill.segment_kind
             self._tapped.last_step = expected.stop
             tap.extra_s = 2 * least_duration_s(drill.segment_kind)
-        self._script.collectives.tap = tap
+        self._script.collectives.issuer.tap = tap
 
     def _continue_tapping(self, server: StateServer, tapped: _TappedSteps) -> None:
         record, first, tap = self._record, tapped.first, tapped.tap
@@ -423,7 +423,7 @@ class DrillSource:
             if isinstance(tap, CollectiveRecorder) and tapped.awaited_kind is not None:
                 tap.extra_s += tap.usual.duration_s
             return
-        self._tapped = self._script.collectives.tap = None
+        self._tapped = self._script.collectives.issuer.tap = None
         if isinstance(tap, ResultSampler):
             tapped.drill.distinct_bytes = tap.distinct_bytes() if rejection is None else None
         elif rejection is not None:
@@ -518,7 +518,7 @@ class DrillSource:
         if not self._holds_copies or is_packing or not (reason := room.reason_to_stop("the rank's node")):
             return
         if (tapped := self._tapped) is not None:
-            self._tapped = self._script.collectives.tap = None
+            self._tapped = self._script.collectives.issuer.tap = None
             self._settle(tapped.drill)
         self._withdraw(server)
         for key in (case.START, case.SEGMENTS):
@@ -537,7 +537,7 @@ class DrillSource:
 
     def close(self) -> None:
         """Stop recording and serving, and free the copies."""
-        self._tapped = self._script.collectives.tap = None
+        self._tapped = self._script.collectives.issuer.tap = None
         server, self._server = self._server, None
         if server is not None:  # closing waits for its connections
             threading.Thread(target=server.close, name="keepstep-drill-close", daemon=True).start()

@@ -39,20 +39,20 @@ def survivor(monkeypatch):
     parts.session.machine = SimpleNamespace(attempt=None, generation=NEW, next_generation=None)
     parts.session.checkpoints.emergency_save_due = False
     parts.session.link.welcome.timeouts = {"members": 60, "abort": 60}
-    parts.collectives.has_bypassed_log = True
-    parts.collectives.nccl_generations.return_value = [OLD]
+    parts.reconnector.has_bypassed_log = True
+    parts.reconnector.nccl_generations.return_value = [OLD]
     monkeypatch.setattr(early_abort, "AgentStore", lambda prefix: parts.store)
     monkeypatch.setattr(early_abort, "hold_script", parts.hold_script)
     monkeypatch.setattr(early_abort, "LIMIT_S", 0.0)
     monkeypatch.setattr(early_abort, "_POLL_S", 0.001)
-    parts.abort = early_abort.EarlyAbort(parts.session, parts.collectives, parts.tensors, parts.mirror)
+    parts.abort = early_abort.EarlyAbort(parts.session, parts.reconnector, parts.tensors, parts.mirror)
     yield parts
     parts.abort.end()
 
 
 def block_until_aborted(survivor) -> None:
     survivor.abort.begin()
-    aborts = survivor.collectives.abort_old_communicators
+    aborts = survivor.reconnector.abort_old_communicators
     with gpu_waits.watched():
         wait_until(lambda: survivor.store.polls > 2, 10, "the request")
         assert not aborts.called
@@ -64,14 +64,14 @@ def block_until_aborted(survivor) -> None:
     ("is_direct", "attempt", "is_held"), [(True, None, True), (False, None, False), (True, "complete", False)]
 )
 def test_only_a_script_with_open_direct_collectives_is_held(survivor, is_direct, attempt, is_held) -> None:
-    survivor.collectives.has_bypassed_log = is_direct
+    survivor.reconnector.has_bypassed_log = is_direct
     survivor.session.machine.attempt = attempt
     block_until_aborted(survivor)
     assert survivor.hold_script.called == is_held
 
 
 def test_survivor_consents_once_per_generation(survivor) -> None:
-    survivor.collectives.has_bypassed_log = False
+    survivor.reconnector.has_bypassed_log = False
     survivor.abort.answer_peers(NEW, survivor.store)
     block_until_aborted(survivor)
     assert survivor.store.values[CONSENTS] == 2
@@ -94,7 +94,7 @@ def test_survivor_restarts_without_an_abort_if_a_peer_never_consents(survivor) -
     survivor.abort.begin()
     with gpu_waits.watched():
         wait_until(lambda: survivor.session.terminate.called, 10, "the exit")
-    assert not survivor.collectives.abort_old_communicators.called
+    assert not survivor.reconnector.abort_old_communicators.called
 
 
 def test_recovery_waits_for_a_delivery_under_a_deadline() -> None:

@@ -159,7 +159,7 @@ class Rank:
         mirror = rank_mirror.TransparentMirror(self.session, self.tensors)
         self.thread = recovery.RecoveryThread(
             self.session,
-            self._collectives(),
+            self._reconnector(),
             self.tensors,
             mock.Mock(),
             self.progress,
@@ -184,7 +184,7 @@ class Rank:
         tensors.serving.offer = self._offer
         return tensors
 
-    def _collectives(self) -> mock.Mock:
+    def _reconnector(self) -> mock.Mock:
         return mock.Mock(
             disconnect=lambda: self.effect("freeze log"),
             must_restart=lambda ranks: self.effect(f"ask log for {sorted(ranks)}", self.log_is_trimmed),

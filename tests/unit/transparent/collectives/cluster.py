@@ -48,7 +48,7 @@ class Rank:
         )
         self.collectives = Collectives(self.session, lambda: dict(enumerate(shards)))
         self.diverged: list[str] = []
-        self.collectives.on_diverged = self.diverged.append
+        self.collectives.issuer.on_diverged = self.diverged.append
         self.world: LoggedGroup
 
     def new_group(self, ranks: Sequence[int]) -> LoggedGroup:
@@ -59,7 +59,7 @@ class Rank:
             store=dist.HashStore(),
             timeout=timedelta(minutes=30),
         )
-        return self.collectives.create_group(options, None)
+        return self.collectives.groups.create_group(options, None)
 
     def commit(self, *, final: bool = False) -> bool:
         """Pass a commit point, and return whether that was possible."""
@@ -93,7 +93,7 @@ class Cluster:
 
     def commit(self) -> None:
         assert all(self.each(Rank.commit))
-        self._states = [rank.collectives.state() for rank in self.ranks]
+        self._states = [rank.collectives.groups.state() for rank in self.ranks]
 
     def replace(self, *lost: int, setup: Callable[[Rank], Any] = lambda rank: None) -> ReplayPlan:
         """Replace ranks by workers that have run `setup` alone, and start the replay if no rank must restart."""
@@ -103,15 +103,15 @@ class Cluster:
             rank.session.groups.set_state(warming_up=True)
             self._create_world(rank)
             setup(rank)
-            rank.collectives.load_state(self._states[number])
-            rank.collectives.go_live()
+            rank.collectives.groups.load_state(self._states[number])
+            rank.collectives.issuer.go_live()
         generation = self._connect()
         plan, *others = self.each(
-            lambda one: one.collectives.agree(generation, 1, keeps=one.rank not in lost)
+            lambda one: one.collectives.reconnector.agree(generation, 1, keeps=one.rank not in lost)
         )
         assert all(other == plan for other in others)
         for rank in () if plan.restart else self.ranks:
-            rank.collectives.start_replay(plan)
+            rank.collectives.reconnector.start_replay(plan)
         return plan
 
     def _create_world(self, rank: Rank) -> None:
@@ -125,7 +125,7 @@ class Cluster:
         for rank in self.ranks:
             rank.session.store = self._server.client(f"g{self._number}/")
             rank.session.fabric = GlooFabric("127.0.0.1")
-        self.each(lambda rank: rank.collectives.connect(generation))
+        self.each(lambda rank: rank.collectives.reconnector.connect(generation))
         for rank in self.ranks:
             rank.session.groups.set_state(aborted=False)
         return generation
@@ -135,7 +135,7 @@ class Cluster:
             rank.session.groups.set_state(aborted=True)
             rank.session.fabric.is_replaced = True
         for rank in self.ranks:
-            rank.collectives.disconnect()
+            rank.collectives.reconnector.disconnect()
             rank.session.store.close()
         self._retired.update(self.ranks)
 
@@ -143,6 +143,6 @@ class Cluster:
         self._disconnect()
         for rank in self._retired:
             rank.session.released = True
-            rank.collectives.close()
+            rank.collectives.reconnector.close()
         self._threads.shutdown()
         self._server.close()

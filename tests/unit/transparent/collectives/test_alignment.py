@@ -34,7 +34,7 @@ def test_extra_commit_point_releases_the_barrier(make_cluster, communicate, logs
             rank.collectives.stop_logging()
         passed = rank.rank == 0 and rank.commit()
         communicate(rank)
-        return passed, rank.collectives.misaligned
+        return passed, rank.collectives.watcher.misaligned
 
     assert make_cluster("aa").each(script) == [(False, True)] * 2
 
@@ -52,7 +52,7 @@ def test_message_that_spans_a_commit_point_releases_both_ranks(make_cluster):
 def test_exit_barrier_does_not_pair_with_a_step(make_cluster):
     cluster = make_cluster("aaa")
     assert cluster.each(lambda rank: rank.commit(final=rank.rank == 1)) == [False] * 3
-    assert all(rank.collectives.misaligned for rank in cluster.ranks)
+    assert all(rank.collectives.watcher.misaligned for rank in cluster.ranks)
 
 
 def test_slow_rank_is_not_misaligned(make_cluster):
@@ -73,4 +73,4 @@ def test_replacement_with_an_extra_collective_diverges(make_cluster):
     cluster.start(Rank.commit, survivor)
     replacement.world.allreduce([torch.ones(1)], dist.AllreduceOptions())
     wait_until(lambda: replacement.diverged, 60)
-    assert not survivor.collectives.misaligned
+    assert not survivor.collectives.watcher.misaligned

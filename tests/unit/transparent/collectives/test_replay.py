@@ -233,7 +233,7 @@ def test_failure_raises_once_logging_has_stopped(make_cluster):
     survivor.session.groups.observing = True
     survivor.collectives.stop_logging()
     work = survivor.world.allreduce([torch.ones(1)], dist.AllreduceOptions())
-    cluster.ranks[1].collectives.disconnect()
+    cluster.ranks[1].collectives.reconnector.disconnect()
     survivor.session.fabric.abort()
     with pytest.raises(RuntimeError):
         work.wait()
