@@ -103,7 +103,8 @@ def test_only_entry_points_import_integrations(graph):
     members = {package, *graph.find_descendants(package)}
     importers = {name for member in members for name in graph.find_modules_that_directly_import(member)}
     assert importers - members == {
-        f"keepstep.transparent.{name}" for name in ("bootstrap", "drill_main", "hooks", "spare_server")
+        f"keepstep.transparent.{name}"
+        for name in ("hooks", "startup.bootstrap", "startup.drill_main", "startup.spare_server")
     }
 
 

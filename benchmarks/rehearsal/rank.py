@@ -29,12 +29,12 @@ from keepstep.core.state.launch import BOOTSTRAP_VARIABLE, TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker import events as worker_events
 from keepstep.transparent.collectives import Collectives
-from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, RecordStore, WarmupRoute
-from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.takeover.migration import TransparentMigrationSource
+from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.wire.messages import DumpStacks, Fetched, ReplayLogStored
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S, NcclRequest

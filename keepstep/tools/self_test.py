@@ -14,7 +14,7 @@ from keepstep.core.job.protection.required_protection import PROTECTION_REQUIRED
 from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.tools.local_job import JobFailed, LaunchedJob, stoppable
 
-WORKLOAD = "keepstep.transparent.self_test_workload"
+WORKLOAD = "keepstep.transparent.startup.self_test_workload"
 TIMEOUT_S = 200.0  # less than the calling worker waits, so that the job is stopped in order
 _ERROR_PREFIX = "keepstep: error: "
 _ENVIRONMENT = {

@@ -7,6 +7,7 @@ receives the tensors from a replica or a mirror, and repeats the interrupted ste
 Start with `hooks.py`, where the script enters Keepstep. Then read `commit.py` for a healthy rank,
 `takeover/recovery.py` for a survivor, and `takeover/sequence.py` for a spare. README.md explains the design.
 
+- `startup/` has the entry modules, and `process/` the access to the script's interpreter.
 - `snapshot/`, `tensors/` and `loaders/` capture and restore a rank's state.
 - `collectives/` replays communication after a failure.
 - `sandbox/`, `journal/` and `external/` keep repeated code from repeating its effects.

@@ -14,11 +14,12 @@ from typing import Any, cast
 import torch
 from torch.optim import Optimizer
 
-from keepstep.transparent import clocks, loaders, sandbox
+from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
+from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs

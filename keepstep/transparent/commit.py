@@ -31,14 +31,14 @@ from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.device_wait import CaptureAbandoned, DeviceWait
 from keepstep.transparent.drill.source import DrillSource
-from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.nan_retry import NanRetry
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
+from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.records import CommitRecord, RecordStore
-from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
+from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
 from keepstep.transparent.tensors.findings import ReplicasUnknown
 from keepstep.transparent.tensors.optimizers import tracked_optimizers

@@ -28,8 +28,6 @@ from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent import (
     backward_loss,
     collectives,
-    cpython,
-    launch,
     library_limits,
     loaders,
     sandbox,
@@ -39,9 +37,10 @@ from keepstep.transparent import (
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.process import cpython, launch
 from keepstep.transparent.snapshot.type_rules import cuda_rules
+from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import traits, zero
-from keepstep.transparent.warmup import Restored
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of

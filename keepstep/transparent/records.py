@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate, chain, pairwise
 from typing import Any, cast
 
-from keepstep.transparent.clocks import ClockReading
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process.clocks import ClockReading
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
 from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.session.session import Session

@@ -14,7 +14,7 @@ from keepstep.core.events import CensusTaken, LimitsNoticed, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import compiler_loading, notices, sandbox, script_environment, unprotected
+from keepstep.transparent import notices, sandbox, unprotected
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.changes.report import RateReport
@@ -24,19 +24,20 @@ from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.commit import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
-from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
+from keepstep.transparent.process import compiler_loading, script_environment
 from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
-from keepstep.transparent.recovery import RecoveryThread
-from keepstep.transparent.replacement import Replacement
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.takeover.migration import TransparentMigrationSource
+from keepstep.transparent.takeover.recovery import RecoveryThread
+from keepstep.transparent.takeover.replacement import Replacement
 from keepstep.transparent.takeover.sequence import Takeover
+from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import TensorState
-from keepstep.transparent.warmup import Restored
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output

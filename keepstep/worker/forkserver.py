@@ -28,7 +28,7 @@ from keepstep.worker.session.spare_start import wait_for_rank
 
 # Both modes are built on this package, so they are loaded by name.
 MODEL_AWARE_API = "keepstep.model_aware.api"
-BOOTSTRAP, HOOKS = "keepstep.transparent.bootstrap", "keepstep.transparent.hooks"
+BOOTSTRAP, HOOKS = "keepstep.transparent.startup.bootstrap", "keepstep.transparent.hooks"
 
 
 def preload_keepstep() -> None:

@@ -18,7 +18,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, IdentityObserver
 from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, UntrustedError, signing_key
-from keepstep.transparent.launch import Invocation
+from keepstep.transparent.process.launch import Invocation
 from tests.compat import checkpoints
 from tests.compat.interface import cli, unpack
 from tests.compat.record import ROOT, releases

@@ -114,7 +114,7 @@ FAILURES = {
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = False": (CRASH, STUCK),
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, WAITS),
 }
-# The models have no transfers of shared tensors. `tests/unit/transparent/test_recovery.py` covers this function.
+# The models have no transfers of shared tensors. `tests/unit/transparent/takeover/test_recovery.py` covers this function.
 NOT_MODELED = "state_to_serve: "
 
 

@@ -88,7 +88,7 @@ def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str]
     if placement.bootstrap == "unprotected":
         return None
     if placement.bootstrap:
-        module = "keepstep.transparent.bootstrap"
+        module = "keepstep.transparent.startup.bootstrap"
     elif placement.rank is None or spec.checkpoints is not None or spec.launch != "program":
         # A rank runs through it too, since only its caller sees the exception behind a script's `sys.exit(1)`.
         module = "keepstep.worker.session.spare_start"
@@ -182,7 +182,7 @@ def forkserver_environment(spec: JobSpec, segment_dir: Path) -> dict[str, str]:
 
 def spare_server_program() -> list[str]:
     """Return the start of the command line of the spares' fork server."""
-    return [sys.executable, "-u", "-c", _STARTER.format("keepstep.transparent.spare_server")]
+    return [sys.executable, "-u", "-c", _STARTER.format("keepstep.transparent.startup.spare_server")]
 
 
 def spare_server_environment(spec: JobSpec, slot: int, segment_dir: Path) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """Decide what a rank of transparent mode does in a recovery: restart, stash, wait, serve, receive or replay.
 
-The recovery thread (`transparent/recovery.py`) gathers the facts and executes the actions. The model check
+The recovery thread (`transparent/takeover/recovery.py`) gathers the facts and executes the actions. The model check
 (`tests/model/`) calls the same rules for restarts and stashes, and breaks each condition in turn. The order is:
 
 1. While the replacements warm up: `replaced_ranks` and `wants_early_restart`. The survivors then exchange reports,

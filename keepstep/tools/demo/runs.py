@@ -44,9 +44,7 @@ PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # skipped; see s
 PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see examples/transparent/gpt.py
 STATUS_INTERVAL_S = 0.5
 # Runs in its own process, because it reads the interpreter's memory.
-SELF_TEST = (
-    "import sys; from keepstep.transparent import cpython; sys.exit(cpython.why_frames_cannot_be_copied())"
-)
+SELF_TEST = "import sys; from keepstep.transparent.process import cpython; sys.exit(cpython.why_frames_cannot_be_copied())"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,7 +44,7 @@ def record_under_torchrun(
     torchrun = [
         *(sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}"),
         *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
-        *("--module", "keepstep.transparent.baseline_main", str(folder), json.dumps(command)),
+        *("--module", "keepstep.transparent.startup.baseline_main", str(folder), json.dumps(command)),
     ]
     with console_path.open("wb") as console, starting() as unfinished:
         process = subprocess.Popen(

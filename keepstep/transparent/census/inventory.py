@@ -12,7 +12,6 @@ from itertools import chain
 from typing import Any
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
-from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions, objects
 from keepstep.transparent.census.objects import CensusKind, Probe
 from keepstep.transparent.census.watches import (
@@ -23,6 +22,7 @@ from keepstep.transparent.census.watches import (
     ObjectGroup,
     Variable,
 )
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.large_data.writes import Words
 from keepstep.transparent.snapshot.modules import class_location

@@ -21,8 +21,8 @@ from typing import Any
 
 import torch
 
-from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import class_location
 from keepstep.transparent.snapshot.type_rules.caches import caches_one_result

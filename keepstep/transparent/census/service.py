@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Set
 from keepstep.transparent.census.inventory import LibraryInventory
 from keepstep.transparent.census.sharing import SharedObjects
 from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
-from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.problems import library_fix
+from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
 

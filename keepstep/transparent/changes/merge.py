@@ -13,7 +13,6 @@ from collections.abc import Collection
 from pathlib import PurePath
 from typing import Any
 
-from keepstep.transparent import clocks
 from keepstep.transparent.changes.positions import ITERABLE, POSITIONS
 from keepstep.transparent.changes.relocation import OUTDATED
 from keepstep.transparent.changes.report import (
@@ -48,6 +47,7 @@ from keepstep.transparent.changes.versions import (
     variable_name,
 )
 from keepstep.transparent.external import placeholders
+from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.images.comparison import paths
 from keepstep.transparent.snapshot.images.image import Image, without_roots
 from keepstep.transparent.snapshot.images.memory_map import BlockIndex, MemoryMap

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FrameType, FunctionType
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
-from keepstep.transparent import cpython
 from keepstep.transparent.changes.sources import SourceEdit
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.interpreter.liveness import ANY, live_names
 from keepstep.transparent.snapshot.modules import UserModules, namespace_of
 

@@ -16,7 +16,7 @@ from pathlib import Path, PurePath
 
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.journal.written_inputs import mark_of
-from keepstep.transparent.launch import Invocation
+from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.history import History, agent_start_ns, name_key, path_key
 from keepstep.worker.process import input_recorder, setup_inputs
 from keepstep.worker.process.setup_inputs import GENERATED, SetupInputs

@@ -21,8 +21,8 @@ from types import ModuleType
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.transparent.changes.sources import SourceEdit
-from keepstep.transparent.launch import Invocation
 from keepstep.transparent.problems import list_reasons
+from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process import setup_inputs
 

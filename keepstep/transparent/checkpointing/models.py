@@ -19,10 +19,10 @@ from torch.optim import Optimizer
 from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.names import module_prefixes, own_tensors
 from keepstep.checkpoint.pieces import ShardPosition, locate
-from keepstep.transparent import cpython
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import shardings
 from keepstep.transparent.checkpointing.shardings import ParameterShard, ShardBlock
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.modules import namespace_of
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.tensors.optimizers import family_of, tracked_optimizers, updated_by

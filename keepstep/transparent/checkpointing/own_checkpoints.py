@@ -21,7 +21,7 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import OwnCheckpointChecked, OwnCheckpointOutcome
 from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.patching.patches import Patches
-from keepstep.transparent import launch
+from keepstep.transparent.process import launch
 from keepstep.transparent.sandbox import checkpoints, paths, places
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.originals import posix

@@ -14,7 +14,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
-from keepstep.transparent import clocks, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.changes import broadcast_paths
 from keepstep.transparent.changes.adaptation import RecordAdaptation
@@ -27,15 +27,16 @@ from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
-from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
+from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
-from keepstep.transparent.warmup import WarmUp
+from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.tensors import serialization

@@ -17,7 +17,6 @@ from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
 from keepstep.checkpoint.writer import CheckpointPart, write_part
 from keepstep.core.replicas.comparison import list_names
-from keepstep.transparent import launch
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing import contents, parts
@@ -28,11 +27,12 @@ from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, count_up
 from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.checkpointing.secondary import secondary_weights
 from keepstep.transparent.checkpointing.storage_history import StorageHistory
-from keepstep.transparent.early_abort import EarlyAbort
+from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.snapshot.modules import loaded_files
+from keepstep.transparent.takeover.early_abort import EarlyAbort
 from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase

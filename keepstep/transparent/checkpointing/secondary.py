@@ -14,9 +14,9 @@ from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.names import module_paths, own_tensors
 from keepstep.checkpoint.safetensors_export import can_hold
 from keepstep.checkpoint.weight_search import WeightSearch
-from keepstep.transparent import cpython
 from keepstep.transparent.checkpointing.models import Models, NamedTensor, named_weights
 from keepstep.transparent.checkpointing.storage_history import StorageHistory, storage_id
+from keepstep.transparent.process import cpython
 
 _RESERVED_NAME = re.compile(r"(model|optimizer)(_\d+)?|rank_\d+")
 

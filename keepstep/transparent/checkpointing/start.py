@@ -23,13 +23,14 @@ from keepstep.core.events import CheckpointRejected
 from keepstep.core.types import Generation, OwnSavesSince
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_STRANDED
-from keepstep.transparent import clocks, launch, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.changed_inputs import InputComparison
 from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, OwnCheckpointCheck
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
+from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.transparent.sandbox.inputs.record import InputRecord
 from keepstep.transparent.sandbox.inputs.service import process_inputs

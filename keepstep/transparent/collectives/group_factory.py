@@ -34,8 +34,8 @@ from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.store import ScriptStore
-from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
 from keepstep.worker.groups.store import AgentStore

@@ -33,8 +33,8 @@ from keepstep.transparent.collectives.operations.routing import Router
 from keepstep.transparent.collectives.operations.scratch import Scratch, copy_all
 from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.tap import Tap, Traffic
-from keepstep.transparent.executor_tasks import SubmitSite, tasks
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process.executor_tasks import SubmitSite, tasks
 from keepstep.worker.groups.cuda_group import NcclGroup, RawCall, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.forwarding import IN_LOADER_WORKER

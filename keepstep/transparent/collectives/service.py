@@ -22,8 +22,8 @@ from keepstep.transparent.collectives.prestart import PrestartRequest
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.task_waits import TaskWaiter
 from keepstep.transparent.collectives.watcher import WaitWatcher
-from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.session.session import Session

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from keepstep.transparent.collectives.connections.alignment import AlignmentCheck
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog, LoggedCollective
-from keepstep.transparent.executor_tasks import FREE_WAIT_S, SubmitSite, tasks
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process.executor_tasks import FREE_WAIT_S, SubmitSite, tasks
 
 # Takes the place of the allowance in a recovery or a drill, which would fail over a task that is merely slow.
 REPEATED_TASK_S = 5.0

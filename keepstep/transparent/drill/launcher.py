@@ -17,9 +17,10 @@ from pathlib import Path
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.inputs.host_memory import read_host_memory
-from keepstep.transparent import launch, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
+from keepstep.transparent.process import launch
 from keepstep.wire import background
 from keepstep.wire.forking import ForkOrder, WaitingChild
 from keepstep.worker.process import forking
@@ -202,7 +203,7 @@ def _spawn(order: StartDrill, descriptor: int) -> _DrillProcess:
     if order.segment_kind is not None:
         purpose = str(order.segment_kind)
     arguments = [str(descriptor), str(order.rank), order.address, purpose, *original.command]
-    command = [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments]
+    command = [sys.executable, "-u", "-m", "keepstep.transparent.startup.drill_main", *arguments]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
         process = _fork(command, log.fileno(), descriptor) or _StartedDrill(
             sandbox.start_outside(

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
-from keepstep.transparent import compiler_loading, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
@@ -31,12 +31,13 @@ from keepstep.transparent.drill.prediction import SEGMENT_COUNT
 from keepstep.transparent.drill.recording import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process import compiler_loading
 from keepstep.transparent.records import CommitState, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.takeover.sequence import StateSource, Takeover, TakeoverPhase
+from keepstep.transparent.takeover.warmup import Restored, WarmUp
 from keepstep.transparent.tensors import TensorState
-from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire import background
 from keepstep.wire.messages import Welcome
 from keepstep.wire.shared_memory import WorkerSegment

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from keepstep.transparent import clocks
 from keepstep.transparent.census.exemptions import NAMES
 from keepstep.transparent.drill.observable import VALUES
+from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot import Difference
 from keepstep.transparent.snapshot.images.comparison import SHARED_OBJECT
 

@@ -6,7 +6,7 @@ from types import ModuleType
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
-from keepstep.transparent.foreign_calls import load_library
+from keepstep.transparent.process.foreign_calls import load_library
 
 
 def _install(module: ModuleType, patches: Patches) -> None:

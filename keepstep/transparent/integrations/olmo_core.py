@@ -43,7 +43,7 @@ def _prefetched(source: Iterable[Any], count: int, name: str) -> Iterator[Any]:
 def _adapt_loader(module: ModuleType, patches: Patches) -> None:
     from torch.utils.data import get_worker_info
 
-    from keepstep.transparent import executor_tasks, launch
+    from keepstep.transparent.process import executor_tasks, launch
 
     def threaded_generator(original: Any, source: Any, *, maxsize: int, thread_name: str) -> Any:
         if not launch.applies() or get_worker_info() is not None:

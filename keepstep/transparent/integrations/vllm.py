@@ -11,10 +11,11 @@ from typing import Any
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
-from keepstep.transparent import launch, library_limits, sandbox
+from keepstep.transparent import library_limits, sandbox
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.service import adapter_for
+from keepstep.transparent.process import launch
 
 ENGINE = (
     "the script runs a vLLM engine in the training process, and Keepstep cannot give a replacement's engine its "

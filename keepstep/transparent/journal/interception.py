@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -36,6 +35,7 @@ from keepstep.transparent.journal.operations import (
 )
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
+from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS

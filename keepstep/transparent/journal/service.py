@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
-from keepstep.transparent import launch, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.journal.written_inputs import WrittenInputs
+from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
-from keepstep.transparent import clocks
 from keepstep.transparent.loaders.worker import run_worker
+from keepstep.transparent.process import clocks
 from keepstep.transparent.snapshot.rules import declaring_functions
 from keepstep.worker.process.loader_processes import stop_workers
 

@@ -12,12 +12,12 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
-from keepstep.transparent import clocks
 from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, StopRecording
+from keepstep.transparent.process import clocks
 
 CHECKPOINT_S, CHECKPOINT_MESSAGES = 0.25, 32  # a checkpoint is due after either
 WORK_PER_COST = 30  # but checkpoints take at most about 3% of the worker's time

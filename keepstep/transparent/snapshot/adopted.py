@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import FunctionType
 from typing import Any
 
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import find, load, namespace_of
 from keepstep.transparent.snapshot.type_rules.caches import caches_one_result, only_result, set_only_result

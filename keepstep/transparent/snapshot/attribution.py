@@ -14,8 +14,8 @@ from itertools import islice
 from types import CodeType, FrameType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
-from keepstep.transparent import cpython
 from keepstep.transparent.problems import Problem, library_fix
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import format_path, routes
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import Scope

@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, Pair, alike, pairs, paths, routes
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import BOXES, HeapNode, has_address, is_address, links

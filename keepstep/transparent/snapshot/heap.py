@@ -15,10 +15,10 @@ from types import FrameType
 from typing import Any
 
 from keepstep.core.replicas.comparison import list_names
-from keepstep.transparent import clocks, cpython
-from keepstep.transparent.collector import collector_paused
-from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
+from keepstep.transparent.process import clocks, cpython
+from keepstep.transparent.process.collector import collector_paused
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.adopted import read_adopted, write_adopted
 from keepstep.transparent.snapshot.attribution import Attribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions

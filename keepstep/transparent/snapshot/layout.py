@@ -13,8 +13,8 @@ from itertools import chain
 from types import MemberDescriptorType
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.modules import namespace_of, per_class, type_name
 

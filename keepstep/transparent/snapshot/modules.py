@@ -11,8 +11,8 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 
 _T = TypeVar("_T")
 

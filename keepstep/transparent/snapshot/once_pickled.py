@@ -9,7 +9,7 @@ from __future__ import annotations
 from array import array
 from dataclasses import replace
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.image import VERSION, Image
 from keepstep.transparent.snapshot.images.nodes import HeapNode, links
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool

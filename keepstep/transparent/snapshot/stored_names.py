@@ -36,6 +36,19 @@ _MOVED = {
         f"snapshot.{name}": f"snapshot.interpreter.{name}"
         for name in ("compiler", "process", "settings", "stack", "threads")
     },
+    **{
+        name: f"process.{name}"
+        for name in (
+            "clocks",
+            "collector",
+            "compiler_loading",
+            "cpython",
+            "executor_tasks",
+            "foreign_calls",
+            "launch",
+            "script_environment",
+        )
+    },
 }
 
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.nodes import HeapNode, split_children
 from keepstep.transparent.snapshot.images.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.kinds.base import (

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from itertools import chain, filterfalse, repeat
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind, StampGuard
 
 _SEPARATOR = (object(),)  # or an item could move unnoticed from the end of one list to the start of the next

@@ -30,13 +30,14 @@ from typing import Protocol
 
 from torch.optim import Optimizer
 
-from keepstep.transparent import launch, loaders, sandbox
+from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.session import TransparentSession
-from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.transparent.takeover.warmup import Restored, WarmUp
 
 
 class TakeoverPhase(enum.Enum):

@@ -16,8 +16,8 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.optim import Optimizer
 
-from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process import cpython
 from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, allocate, fits, view_of
 from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in

@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.tensors.optimizers import updated_by
 
 SCRATCH = "scratch"  # the kind of such a storage's description

@@ -158,7 +158,7 @@ class ParkingModel(TransparentMirrorModel):
             yield from self._after_reports(state, x, worker)
 
     def connect(self, state: ParkingState, x: int, generation: Generation) -> None:
-        """Report to the other survivors, as `transparent/survivors.py` does."""
+        """Report to the other survivors, as `transparent/takeover/survivors.py` does."""
         state.change(x, round=None, serving=False)
         worker, number = state.worker(x), generation.number
         if x in generation.ranks and (worker.settled is not None or worker.has_voted):

@@ -15,12 +15,12 @@ from typing import NamedTuple
 import numpy.random  # noqa: F401
 import torch
 
-from keepstep.transparent import cpython
 from keepstep.transparent.capture import Captured, RouteTracker
 from keepstep.transparent.census import service
 from keepstep.transparent.census.inventory import LibraryInventory
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.problems import InexactRestoreError
+from keepstep.transparent.process import cpython
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.takeover.sequence import StateSource, Takeover

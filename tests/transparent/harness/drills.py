@@ -34,7 +34,7 @@ def waiting_drill(run_dir: Path) -> int | None:
     for process in psutil.process_iter():
         try:
             if (
-                "keepstep.transparent.drill_main" in process.cmdline()
+                "keepstep.transparent.startup.drill_main" in process.cmdline()
                 and process.environ().get("KEEPSTEP_RUN_DIR", "").startswith(str(run_dir))  # or a node's
                 and _has_tcp_socket(process.pid)
                 and any(link.status == "ESTABLISHED" for link in process.net_connections("tcp"))

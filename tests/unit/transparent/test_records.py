@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from keepstep.transparent.clocks import ClockReading
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process.clocks import ClockReading
 from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute, Waypoint
 
 LARGE = random.Random(0).randbytes(2_500_000)

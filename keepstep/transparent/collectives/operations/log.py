@@ -27,8 +27,8 @@ from keepstep.transparent.collectives.operations.buckets import BucketResult
 from keepstep.transparent.collectives.operations.calls import CollectiveCall
 from keepstep.transparent.collectives.operations.scratch import BufferPool, Scratch
 from keepstep.transparent.collectives.operations.work import PendingWork
-from keepstep.transparent.executor_tasks import SubmitSite
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process.executor_tasks import SubmitSite
 
 SHARD_LIMIT_VARIABLE, LIMIT_VARIABLE = "KEEPSTEP_SHARD_LOG_BYTES", "KEEPSTEP_LOG_BYTES"
 DEFAULT_SHARD_LIMIT_BYTES = 256 << 20

@@ -8,11 +8,12 @@ import os
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent import executor_tasks, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.external import placeholders
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.integrations.mlflow.private_store import PrivateRecords, PrivateStore
 from keepstep.transparent.integrations.mlflow.writes import RunWrites
+from keepstep.transparent.process import executor_tasks
 from keepstep.transparent.sandbox.network import downloads
 
 _CLIENT = "mlflow.tracking._tracking_service.client:TrackingServiceClient"

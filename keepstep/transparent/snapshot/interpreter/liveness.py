@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from types import CodeType
 
-from keepstep.transparent.cpython import FramePosition
+from keepstep.transparent.process.cpython import FramePosition
 
 #: Among the live names, this stands for all of them.
 ANY = "*"

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.transparent.script_environment import ScriptEnvironment
+from keepstep.transparent.process.script_environment import ScriptEnvironment
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.nodes import edges
 from keepstep.transparent.snapshot.interpreter.compiler import CompilerState

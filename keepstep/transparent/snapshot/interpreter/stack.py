@@ -22,9 +22,9 @@ from types import (
 )
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import Problem, library_fix
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.interpreter.liveness import ANY, live_names
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of

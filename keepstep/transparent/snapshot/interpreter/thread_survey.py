@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from types import CodeType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any
 
-from keepstep.transparent import cpython
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import paths, routes
 from keepstep.transparent.snapshot.interpreter.thread_effects import (
     MAX_OBJECTS,
@@ -58,7 +58,7 @@ _HARMLESS = {
 }
 _HARMLESS_PREFIXES = tuple(f"{name}." for names in _HARMLESS.values() for name in names.split())
 # These run other people's code.
-_WRAPPERS = ("keepstep.patching.", "keepstep.transparent.executor_tasks.")
+_WRAPPERS = ("keepstep.patching.", "keepstep.transparent.process.executor_tasks.")
 _TIMER = "Timer.run"
 _EVENT_LOOP = "BaseEventLoop.run_forever"
 _POOL_MODULES = ("concurrent.futures.thread", "multiprocessing.pool")

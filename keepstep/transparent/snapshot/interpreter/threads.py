@@ -17,8 +17,9 @@ from dataclasses import dataclass
 from types import CodeType, FrameType
 from typing import Any
 
-from keepstep.transparent import cpython, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.thread_effects import is_searched
 from keepstep.transparent.snapshot.interpreter.thread_survey import (

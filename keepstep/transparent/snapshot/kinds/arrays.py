@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (

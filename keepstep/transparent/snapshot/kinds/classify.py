@@ -8,7 +8,7 @@ import types
 import weakref
 from typing import Any
 
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.declared_types import Treatment, declare_types, treatment_of
 from keepstep.transparent.snapshot.kinds import (
     accumulators,

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.images.pages import pack_code, unpack
 from keepstep.transparent.snapshot.kinds.base import (

@@ -11,7 +11,7 @@ import zlib
 from types import FunctionType, MethodType
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.kinds.base import Description, Validity, process_local
 from keepstep.transparent.snapshot.kinds.namespaces import GLOBALS
 from keepstep.transparent.snapshot.kinds.selected_variables import holds_script_variables

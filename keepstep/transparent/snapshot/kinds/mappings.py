@@ -11,7 +11,7 @@ import os
 import weakref
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.images.image import ONCE_LOCAL
 from keepstep.transparent.snapshot.kinds.base import (

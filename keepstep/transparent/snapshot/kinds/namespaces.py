@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,

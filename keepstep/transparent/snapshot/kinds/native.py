@@ -29,7 +29,7 @@ from types import (
 )
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of, why_own_may_differ
 from keepstep.transparent.snapshot.images.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.kinds.base import (

@@ -12,7 +12,7 @@ import gc
 from types import FunctionType
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.kinds.base import Description, Validity, by_name
 from keepstep.transparent.snapshot.kinds.owning_globals import OwningGlobal
 from keepstep.transparent.snapshot.kinds.referents import script_parts

@@ -28,8 +28,8 @@ from types import (
 )
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
 from keepstep.transparent.snapshot.kinds.base import Description, HeldField, Validity
 from keepstep.transparent.snapshot.kinds.kept_functions import write_kept

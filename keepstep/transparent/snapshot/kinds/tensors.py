@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import compress, filterfalse, repeat
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import (
     CaptureContext,

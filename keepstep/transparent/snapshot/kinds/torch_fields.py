@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import HeapNode
 from keepstep.transparent.snapshot.kinds.base import HeldField
 from keepstep.transparent.snapshot.modules import namespace_of, type_name

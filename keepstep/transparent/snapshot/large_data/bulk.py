@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from types import BuiltinMethodType
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.large_data.addresses import addresses_among
 from keepstep.transparent.snapshot.large_data.histories import Histories, History
 from keepstep.transparent.snapshot.large_data.pools import (

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Sequence, Set
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.large_data.blocks import (
     HistoryBlock,
     OversizedBlockError,

@@ -13,7 +13,7 @@ from itertools import chain, compress, count, repeat
 from types import FunctionType
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.images.image import CHUNK_POSITIONS
 from keepstep.transparent.snapshot.layout import layout_of

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import count, islice
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.images.pages import DATA
 from keepstep.transparent.snapshot.large_data.array_guards import MIN_GUARDED_BYTES, ArrayGuard

@@ -8,7 +8,7 @@ from inspect import CO_VARARGS, CO_VARKEYWORDS
 from types import FunctionType
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.modules import find, is_user_namespace, namespace_of
 from keepstep.transparent.snapshot.rules import SnapshotRule
 

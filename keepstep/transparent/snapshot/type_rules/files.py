@@ -11,7 +11,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 

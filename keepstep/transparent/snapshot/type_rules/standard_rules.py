@@ -19,8 +19,8 @@ from collections import OrderedDict, deque
 from types import SimpleNamespace
 from typing import Any
 
-from keepstep.transparent import cpython
-from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.process import cpython
+from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule

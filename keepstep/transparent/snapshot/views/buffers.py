@@ -13,7 +13,7 @@ import weakref
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.memory_map import MappedView
 from keepstep.transparent.snapshot.modules import namespace_of, per_class, type_name
 from keepstep.transparent.snapshot.rules import rule_for

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.comparison import paths
 from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.images.memory_map import (

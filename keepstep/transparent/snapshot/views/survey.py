@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Set
 from itertools import chain, filterfalse
 from typing import Any, NamedTuple
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.memory_map import (
     BlockIndex,
     MappedView,

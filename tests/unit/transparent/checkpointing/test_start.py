@@ -20,7 +20,7 @@ from keepstep.transparent.checkpointing.identity import (
     explain,
 )
 from keepstep.transparent.checkpointing.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, signing_key
-from keepstep.transparent.launch import Invocation
+from keepstep.transparent.process.launch import Invocation
 
 ARGUMENTS = ("--lr", "0.1", "--config=run.yaml", "--results", "out.json")
 

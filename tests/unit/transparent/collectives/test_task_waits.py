@@ -7,10 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.transparent import executor_tasks
 from keepstep.transparent.collectives import task_waits
 from keepstep.transparent.collectives.operations.log import CollectiveLog
-from keepstep.transparent.executor_tasks import ALLOWANCE_SHARE, FREE_WAIT_S, MAX_ALLOWANCE_S, TaskTracker
+from keepstep.transparent.process import executor_tasks
+from keepstep.transparent.process.executor_tasks import (
+    ALLOWANCE_SHARE,
+    FREE_WAIT_S,
+    MAX_ALLOWANCE_S,
+    TaskTracker,
+)
 
 
 class Item:

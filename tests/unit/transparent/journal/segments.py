@@ -24,12 +24,12 @@ from os import remove
 from pathlib import Path
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.executor_tasks import tasks
 from keepstep.transparent.integrations.sqlite import connections
 from keepstep.transparent.journal import interception, operations
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay
 from keepstep.transparent.journal.rows import undo_changes
+from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox.history import host_identity
 
 KILLED = 9

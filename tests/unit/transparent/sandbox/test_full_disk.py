@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 SPARE = """
-from keepstep.transparent import launch, sandbox
+from keepstep.transparent.process import launch
+from keepstep.transparent import sandbox
 launch.begin(["train.py"], spare=True)
 sandbox.enter()
 print("the script's first line")

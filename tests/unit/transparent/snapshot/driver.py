@@ -16,8 +16,8 @@ import traceback
 import types
 from pathlib import Path
 
-from keepstep.transparent import cpython
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap, decode
 
 

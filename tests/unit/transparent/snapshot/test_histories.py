@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.transparent import cpython
 from keepstep.transparent.drill.observable import observable_differences
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.heap import assumptions_of
 from keepstep.transparent.snapshot.large_data import bulk, histories

@@ -8,7 +8,7 @@ import logging
 
 import pytest
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap, SnapshotRule, decode, register_rule
 from keepstep.transparent.snapshot.kinds import graphs, referents
 from tests.unit.transparent.snapshot.driver import InlineStorages

@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.transparent import loaders, warmup
+from keepstep.transparent import loaders
 from keepstep.transparent.capture import Captured
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
+from keepstep.transparent.takeover import warmup
 from keepstep.transparent.takeover.sequence import StateSource, Takeover, TakeoverPhase
 
 

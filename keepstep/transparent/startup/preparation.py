@@ -8,7 +8,7 @@ import sys
 from typing import NoReturn
 
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
-from keepstep.transparent import compiler_loading
+from keepstep.transparent.process import compiler_loading
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
 
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.transparent import compiler_loading, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process import compiler_loading
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot import Image, decode
 

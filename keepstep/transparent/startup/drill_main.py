@@ -1,4 +1,4 @@
-"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS PURPOSE COMMAND...`.
+"""The drill process: `python -m keepstep.transparent.startup.drill_main DESCRIPTOR RANK ADDRESS PURPOSE COMMAND...`.
 
 `PURPOSE` is "check", "caches", or the kind of long step segment to repeat.
 It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
@@ -14,11 +14,13 @@ import threading
 import traceback
 from pathlib import Path
 
-from keepstep.transparent import bootstrap, launch, sandbox
+from keepstep.transparent import sandbox
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, log, of_error
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.process import launch
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
+from keepstep.transparent.startup import bootstrap
 from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.builtin_functions import redirect
 from keepstep.patching.imports import when_imported
-from keepstep.transparent import cpython, notices
+from keepstep.transparent import notices
+from keepstep.transparent.process import cpython
 
 _CLOCKS = (time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, time.CLOCK_BOOTTIME)
 _CLOCK_MONOTONIC_COARSE = 6

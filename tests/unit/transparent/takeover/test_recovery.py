@@ -19,8 +19,8 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
-from keepstep.transparent import recovery
 from keepstep.transparent.mirroring import rank_mirror, sources
+from keepstep.transparent.takeover import recovery
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.mirror.client import MirrorError
 

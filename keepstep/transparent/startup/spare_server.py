@@ -22,7 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent.leading_imports import NotForkableError, leading_imports, script_path_entries
+from keepstep.transparent.startup.leading_imports import (
+    NotForkableError,
+    leading_imports,
+    script_path_entries,
+)
 from keepstep.worker.process import forking, local_rank, output, script_runner
 from keepstep.worker.process.forked_exit import keep_inherited
 from keepstep.worker.process.heap import freeze_inherited
@@ -71,8 +75,8 @@ class _SharedImports:
     def _import(self) -> dict[str, str | None]:
         """Return the variables that the imports have changed."""
         # These are imported only now, so that a script that cannot be forked loses little time.
-        from keepstep.transparent import bootstrap, spare  # noqa: F401
         from keepstep.transparent.integrations import catalog
+        from keepstep.transparent.startup import bootstrap, spare  # noqa: F401
 
         if plugins := importlib.metadata.entry_points(group=catalog.ENTRY_POINT_GROUP):
             raise NotForkableError(f"the plugin {min(plugins.names)} is loaded before torch")
@@ -147,7 +151,8 @@ def _check_process(agent: socket.socket) -> None:
 
 
 def _run_child(child: forking.ForkedChild, imports: _SharedImports) -> None:
-    from keepstep.transparent import bootstrap, launch
+    from keepstep.transparent.process import launch
+    from keepstep.transparent.startup import bootstrap
 
     try:
         imports.check_child(child.order.environment)

@@ -19,10 +19,12 @@ from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.patching.imports import when_imported
 from keepstep.patching.patches import Patches
-from keepstep.transparent import launch, sandbox, spare
+from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
-from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.integrations import catalog
+from keepstep.transparent.process import launch
+from keepstep.transparent.process.collector import collector_paused
+from keepstep.transparent.startup import spare
 from keepstep.worker.process import input_recorder, script_runner
 from keepstep.worker.session import rank_environment, spare_start
 

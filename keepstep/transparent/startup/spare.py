@@ -23,11 +23,11 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
-from keepstep.transparent.preparation import IdlePreparation
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
+from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire import background
 from keepstep.worker.process import local_rank
 from keepstep.worker.session import rank_environment, spare_start

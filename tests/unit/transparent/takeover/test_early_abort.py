@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 
 from keepstep import gpu_waits
-from keepstep.transparent import early_abort
 from keepstep.transparent.collectives.operations.log import CollectiveLog
+from keepstep.transparent.takeover import early_abort
 from keepstep.worker.session import stall_watch
 from tests.support.waiting import wait_until
 

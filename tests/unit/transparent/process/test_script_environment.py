@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from keepstep.transparent import script_environment
+from keepstep.transparent.process import script_environment
 
 
 @pytest.fixture

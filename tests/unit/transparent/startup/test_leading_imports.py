@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from keepstep.transparent.leading_imports import NotForkableError, leading_imports
+from keepstep.transparent.startup.leading_imports import NotForkableError, leading_imports
 
 PROJECT = {
     "own_model.py": "import math\nfrom torch import nn\nprint()",

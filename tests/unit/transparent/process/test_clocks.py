@@ -10,7 +10,7 @@ import pytest
 
 PRELUDE = """
 import sys, threading, time
-from keepstep.transparent import clocks
+from keepstep.transparent.process import clocks
 
 DAY_NS = 86400 * 10**9
 NODE = clocks.read()

@@ -10,7 +10,7 @@ from pathlib import Path
 SCRIPT = """
 import os, sys
 import torch._dynamo, torch._inductor.config as config
-from keepstep.transparent.compiler_loading import load_compiler, publish_compiler_settings
+from keepstep.transparent.process.compiler_loading import load_compiler, publish_compiler_settings
 
 publish_compiler_settings()
 assert not load_compiler()

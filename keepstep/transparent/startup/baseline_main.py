@@ -9,7 +9,7 @@ import atexit
 import json
 import sys
 
-from keepstep.transparent.bootstrap import after_torch_import
+from keepstep.transparent.startup.bootstrap import after_torch_import
 from keepstep.worker.process import script_runner
 
 

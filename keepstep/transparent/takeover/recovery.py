@@ -30,13 +30,13 @@ from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives.reconnector import Reconnector
-from keepstep.transparent.early_abort import EarlyAbort
-from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import is_stored, stored_digests
 from keepstep.transparent.mirroring.stash import stash_rank
 from keepstep.transparent.problems import REPLICA_CHECK
-from keepstep.transparent.survivors import SurvivorExchange
+from keepstep.transparent.takeover.early_abort import EarlyAbort
+from keepstep.transparent.takeover.migration import TransparentMigrationSource
+from keepstep.transparent.takeover.survivors import SurvivorExchange
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session import device_transfer

@@ -17,7 +17,7 @@ from types import FrameType
 
 from keepstep.worker.process.uncompiled import never_compile
 
-_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 # This code calls PyTorch and the script's tensor subclasses under locks that a recovery needs.
 _TAKES_LOCKS = tuple(
     _PACKAGE + path

@@ -17,18 +17,18 @@ from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.rows import undo_changes
-from keepstep.transparent.migration import TransparentMigrationTarget
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordCodec
-from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.takeover.migration import TransparentMigrationTarget
+from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
+from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.transparent.tensors.rebuild import exceeds_replica
-from keepstep.transparent.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.worker.session.recovery_steps import report_inexact, report_received

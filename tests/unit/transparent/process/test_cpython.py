@@ -12,13 +12,13 @@ from types import CodeType
 
 import pytest
 
-from keepstep.transparent import cpython
+from keepstep.transparent.process import cpython
 from tests.unit.transparent.snapshot.running import ENVIRONMENT, PYTHONS
 
 
 @pytest.mark.parametrize("python", PYTHONS)
 def test_self_test_passes_without_site_packages(python):
-    code = "from keepstep.transparent import cpython; raise SystemExit(cpython.why_frames_cannot_be_copied() or 0)"
+    code = "from keepstep.transparent.process import cpython; raise SystemExit(cpython.why_frames_cannot_be_copied() or 0)"
     done = subprocess.run(
         [python, "-S", "-c", code], env=os.environ | ENVIRONMENT, capture_output=True, timeout=60
     )
