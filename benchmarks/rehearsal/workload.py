@@ -12,8 +12,8 @@ import torch
 
 from keepstep.checkpoint.pieces import Piece, ShardPosition
 from keepstep.core.replicas.table import PARAMETERS
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.peers import table_of
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.worker.session.state_report import state_part
 
 RANKS_PER_NODE = 8

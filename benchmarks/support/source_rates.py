@@ -20,7 +20,7 @@ import torch
 
 from benchmarks.support.common import ROOT
 from benchmarks.transfer import KEY, LIMIT_S, TOKEN, make_state, manifest_of
-from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.transfer import StateServer, receive
 

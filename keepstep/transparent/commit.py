@@ -39,9 +39,10 @@ from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.takeover.recovery import RecoveryThread
-from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
+from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared
 from keepstep.transparent.tensors.findings import ReplicasUnknown
-from keepstep.transparent.tensors.optimizers import tracked_optimizers
+from keepstep.transparent.tensors.optim import traits
+from keepstep.transparent.tensors.optim.optimizers import tracked_optimizers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore

@@ -40,7 +40,7 @@ from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import cpython, launch
 from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.takeover.warmup import Restored
-from keepstep.transparent.tensors import traits, zero
+from keepstep.transparent.tensors.optim import traits, zero
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of

@@ -21,7 +21,9 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import is_stored
 from keepstep.transparent.mirroring.stash import stash_rank
 from keepstep.transparent.records import CommitRecord
-from keepstep.transparent.tensors import TensorState, pages, traits
+from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.tensors.optim import traits
+from keepstep.transparent.tensors.storages import pages
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.nan_watch import NanCheck, readable_values
 from keepstep.worker.session.session import Session

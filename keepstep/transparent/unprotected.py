@@ -15,7 +15,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent import backward_loss, sandbox
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.process.executor_tasks import tasks
-from keepstep.transparent.tensors import interception
+from keepstep.transparent.tensors.serving import interception
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import input_recorder
 from keepstep.worker.session.session import Session

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 from keepstep.model_aware.state.buffers import Buffers
 from keepstep.model_aware.state.gradients import GradientSnapshot
-from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.mirror import trial
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.tensors.device_budget import MINIMUM_BYTES

@@ -7,13 +7,14 @@ import weakref
 import torch
 
 from keepstep.transparent.census import objects
-from keepstep.transparent.tensors import retention, slots
+from keepstep.transparent.tensors.serving import retention
+from keepstep.transparent.tensors.storages import slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 from tests.support import tensor_scripts as scripts
 from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers, stop_ranks
-from tests.unit.transparent.tensors.test_layout import check_samples
+from tests.unit.transparent.tensors.storages.test_layout import check_samples
 from tests.unit.worker.tensors.test_guard import check_random_changes
 
 WIDTH = 64

@@ -23,9 +23,9 @@ from keepstep.core.types import Generation, Lineage, RecoveryPlan
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.transparent import tensors
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import optimizers
-from keepstep.transparent.tensors.memory import Geometry
-from keepstep.transparent.tensors.pages import differences
+from keepstep.transparent.tensors.optim import optimizers
+from keepstep.transparent.tensors.storages.memory import Geometry
+from keepstep.transparent.tensors.storages.pages import differences
 from keepstep.worker.session.inexact import InexactReasons
 
 SMALL, LARGE = 8, 1030  # widths of a model that is always copied, and of one that is served live

@@ -44,8 +44,8 @@ from keepstep.transparent.snapshot.images.image import (
 )
 from keepstep.transparent.snapshot.interpreter.process import SETUP_ENVIRONMENT
 from keepstep.transparent.snapshot.interpreter.stack import Stack, site_of
-from keepstep.transparent.tensors.optimizers import family_of
-from keepstep.transparent.tensors.pages import StorageRow
+from keepstep.transparent.tensors.optim.optimizers import family_of
+from keepstep.transparent.tensors.storages.pages import StorageRow
 
 _SAVED = "saved "  # marks the sites that are not yet translated
 _MAX_LISTED = 5

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, edges, links
-from keepstep.transparent.tensors import memory, pages
-from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 
 
 def storage_of(node: HeapNode) -> Any:

@@ -19,9 +19,9 @@ from keepstep.checkpoint.manifest import DamagedError
 from keepstep.checkpoint.pieces import ShardPosition
 from keepstep.transparent.checkpointing.models import NamedTensor, Path
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.layout import StorageLayout, has_storage
-from keepstep.transparent.tensors.memory import Geometry
-from keepstep.transparent.tensors.served_state import GRADIENT, HELD
+from keepstep.transparent.tensors.serving.served_state import GRADIENT, HELD
+from keepstep.transparent.tensors.storages.layout import StorageLayout, has_storage
+from keepstep.transparent.tensors.storages.memory import Geometry
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import local_part
 from keepstep.worker.transfer import TensorSpec, TransferManifest

@@ -31,8 +31,8 @@ from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.mirroring.sources import restorable
 from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.transparent.records import CommitRecord, RecordCodec
-from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
-from keepstep.transparent.tensors.served_state import HELD
+from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_peers
+from keepstep.transparent.tensors.serving.served_state import HELD
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fetch, Fetched
 from keepstep.wire.tls import TlsFiles

@@ -24,9 +24,9 @@ from keepstep.transparent.checkpointing import shardings
 from keepstep.transparent.checkpointing.shardings import ParameterShard, ShardBlock
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.modules import namespace_of
-from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.optimizers import family_of, tracked_optimizers, updated_by
-from keepstep.transparent.tensors.traits import defers_update, grouped_parameters, parameters_of
+from keepstep.transparent.tensors.optim import zero
+from keepstep.transparent.tensors.optim.optimizers import family_of, tracked_optimizers, updated_by
+from keepstep.transparent.tensors.optim.traits import defers_update, grouped_parameters, parameters_of
 from keepstep.worker.tensors.legacy_fsdp import parameter_groups
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 

@@ -44,7 +44,7 @@ _LOADED_IN_PLACE = re.compile(r"(model[-\dof]*\.(safetensors|bin)|\.distcp|/\.me
 
 def count_updates() -> int | None:
     """Return the highest step counter of the script's optimizers, or None if none has counted. SGD never does."""
-    from keepstep.transparent.tensors.optimizers import tracked_optimizers
+    from keepstep.transparent.tensors.optim.optimizers import tracked_optimizers
 
     counts = [0]
     for optimizer in tracked_optimizers():
@@ -263,7 +263,7 @@ class OwnCheckpointCheck:
 
 
 def _has_nan_weights(optimizer: Optimizer) -> bool:
-    from keepstep.transparent.tensors.traits import parameters_of
+    from keepstep.transparent.tensors.optim.traits import parameters_of
     from keepstep.worker.session.nan_watch import any_nan
 
     return any_nan(parameters_of(optimizer))

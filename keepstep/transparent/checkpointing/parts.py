@@ -17,9 +17,9 @@ from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.records import CommitRecord, RecordCodec
-from keepstep.transparent.tensors import pages
-from keepstep.transparent.tensors.served_state import HELD, ServedTensors
-from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
+from keepstep.transparent.tensors.storages import pages
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,8 +33,8 @@ from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.snapshot.modules import loaded_files
 from keepstep.transparent.takeover.early_abort import EarlyAbort
-from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
-from keepstep.transparent.tensors.served_state import ServedTensors
+from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_peers
+from keepstep.transparent.tensors.serving.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import input_recorder, stop_signal
 from keepstep.worker.session.fetch import fetch_record

@@ -7,10 +7,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from keepstep.transparent.tensors import TensorState, pages
-from keepstep.transparent.tensors.layout import has_storage
-from keepstep.transparent.tensors.pages import StorageRow
-from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.tensors.storages import pages
+from keepstep.transparent.tensors.storages.layout import has_storage
+from keepstep.transparent.tensors.storages.pages import StorageRow
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 from keepstep.worker.tensors.tensors import local_tensor
 
 

@@ -11,10 +11,10 @@ import json
 from collections.abc import Sequence
 
 from keepstep.transparent.records import CommitRecord
-from keepstep.transparent.tensors import pages
-from keepstep.transparent.tensors.served_state import HELD
-from keepstep.transparent.tensors.slots import StorageFlag
-from keepstep.transparent.tensors.source import MAX_SOURCES
+from keepstep.transparent.tensors.serving.served_state import HELD
+from keepstep.transparent.tensors.serving.source import MAX_SOURCES
+from keepstep.transparent.tensors.storages import pages
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
 from keepstep.worker.transfer import TransferManifest

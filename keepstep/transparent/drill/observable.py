@@ -23,9 +23,9 @@ from keepstep.transparent.snapshot.large_data.blocks import RecordForm, read_pag
 from keepstep.transparent.snapshot.large_data.histories import HistoryState
 from keepstep.transparent.snapshot.large_data.pools import Content, loads, page_data
 from keepstep.transparent.snapshot.modules import type_name
-from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import slot_of_region
-from keepstep.transparent.tensors.rebuild import MIRRORED
+from keepstep.transparent.tensors.restoring.rebuild import MIRRORED
+from keepstep.transparent.tensors.storages import memory, pages
 from keepstep.worker.tensors.tensors import dtype_named
 
 #: The `Difference.kind` of other values in a tensor or an array.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from keepstep.core.long_segments import TimedSegment
 from keepstep.transparent.process.foreign_calls import count_foreign_calls
 from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
-from keepstep.transparent.tensors import optimizers
+from keepstep.transparent.tensors.optim import optimizers
 from keepstep.worker.process.overhead import RECOVERY_STEPS
 from keepstep.worker.session.session import Session
 

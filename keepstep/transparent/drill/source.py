@@ -24,7 +24,7 @@ from keepstep.transparent.drill.segment_timer import SegmentTimer
 from keepstep.transparent.drill.stall import StallClock, StallLimitError
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
-from keepstep.transparent.tensors.rebuild import exceeds_replica, is_mirrored, left_to_peers
+from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.chunks import Chunk
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.mirror.client import MirrorError

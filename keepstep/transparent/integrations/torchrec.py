@@ -21,7 +21,7 @@ _OUT_OF_REACH = (
 
 def _install_optimizers(module: ModuleType, patches: Patches) -> None:
     """A `CombinedOptimizer` lists the tables as its parameters, although its step changes only the dense ones."""
-    from keepstep.transparent.tensors.optimizers import delegating_classes
+    from keepstep.transparent.tensors.optim.optimizers import delegating_classes
 
     delegating_classes.add(module.CombinedOptimizer)
 
@@ -31,7 +31,7 @@ def _install_tables(module: ModuleType, patches: Patches) -> None:
 
 
 def _create_tables(original: Callable[..., None], tables: Any, /, *args: Any, **kwargs: Any) -> None:
-    from keepstep.transparent.tensors.embedding_tables import table_storages
+    from keepstep.transparent.tensors.storages.embedding_tables import table_storages
 
     original(tables, *args, **kwargs)
     # The weights and each part of the optimizer's state have one tensor per placement, such as `momentum1_dev`.

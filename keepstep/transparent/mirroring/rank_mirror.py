@@ -16,9 +16,10 @@ from keepstep.transparent.mirroring.stash import (
     stash_shared,
     stash_tensors,
 )
-from keepstep.transparent.tensors import TensorState, zero
+from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.division import shard_of
-from keepstep.transparent.tensors.traits import defers_update
+from keepstep.transparent.tensors.optim import zero
+from keepstep.transparent.tensors.optim.traits import defers_update
 from keepstep.worker.mirror.client import MirrorError
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of

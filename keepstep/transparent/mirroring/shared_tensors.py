@@ -16,9 +16,9 @@ from torch import Tensor
 from keepstep import gpu_waits
 from keepstep.core.types import Course
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.download import Connection
-from keepstep.transparent.tensors.served_state import HELD
-from keepstep.transparent.tensors.source import state_key
+from keepstep.transparent.tensors.restoring.download import Connection
+from keepstep.transparent.tensors.serving.served_state import HELD
+from keepstep.transparent.tensors.serving.source import state_key
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s

@@ -19,7 +19,7 @@ from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.division import shard_of
-from keepstep.transparent.tensors.served_state import HELD, ServedTensors
+from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
 from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of

@@ -49,6 +49,19 @@ _MOVED = {
             "script_environment",
         )
     },
+    **{
+        f"tensors.{name}": f"tensors.storages.{name}"
+        for name in ("embedding_tables", "layout", "memory", "pages", "slots", "trees")
+    },
+    **{
+        f"tensors.{name}": f"tensors.optim.{name}"
+        for name in ("optimizers", "scratch_buffers", "traits", "zero")
+    },
+    **{
+        f"tensors.{name}": f"tensors.serving.{name}"
+        for name in ("gradients", "interception", "retention", "served_state", "source")
+    },
+    **{f"tensors.{name}": f"tensors.restoring.{name}" for name in ("download", "rebuild", "restore")},
 }
 
 

@@ -9,16 +9,17 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import findings, memory, pages
+from keepstep.transparent.tensors import findings
 from keepstep.transparent.tensors.division import Division, slot_of_region
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
-from keepstep.transparent.tensors.optimizers import CommitPoints, updated_by
+from keepstep.transparent.tensors.optim.optimizers import CommitPoints, updated_by
+from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
+from keepstep.transparent.tensors.optim.traits import note_parameters, parameters_of
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.rebuild import MIRRORED
-from keepstep.transparent.tensors.scratch_buffers import ByteRanges
-from keepstep.transparent.tensors.served_state import ServedState
-from keepstep.transparent.tensors.slots import StorageEntry, StorageFlag
-from keepstep.transparent.tensors.traits import note_parameters, parameters_of
+from keepstep.transparent.tensors.restoring.rebuild import MIRRORED
+from keepstep.transparent.tensors.serving.served_state import ServedState
+from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
+from keepstep.transparent.tensors.storages.slots import StorageEntry, StorageFlag
 from keepstep.worker.tensors.shard import shard_identity
 
 _MIN_LOGGED_BYTES = 1 << 20  # a smaller gradient costs less in the snapshot than its checksum would

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, has_storage
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout, has_storage
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors import fingerprint
 from keepstep.worker.tensors.tensors import local_tensor

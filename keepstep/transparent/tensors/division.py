@@ -13,10 +13,10 @@ from collections.abc import Collection, Mapping, Sequence
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage
-from keepstep.transparent.tensors.optimizers import family_of, updated_by
-from keepstep.transparent.tensors.traits import hides_parameters, parameters_of
+from keepstep.transparent.tensors.optim import zero
+from keepstep.transparent.tensors.optim.optimizers import family_of, updated_by
+from keepstep.transparent.tensors.optim.traits import hides_parameters, parameters_of
+from keepstep.transparent.tensors.storages.layout import Region, StorageLayout, StorageRole, has_storage
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.tensors.value_format import Segment

@@ -10,8 +10,8 @@ from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors.slots import INLINE_BYTES, StorageEntry
-from keepstep.transparent.tensors.traits import parameters_of
+from keepstep.transparent.tensors.optim.traits import parameters_of
+from keepstep.transparent.tensors.storages.slots import INLINE_BYTES, StorageEntry
 
 
 class NoReplica(Problem):

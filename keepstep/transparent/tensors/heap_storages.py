@@ -7,13 +7,13 @@ from typing import Any
 
 from torch import Tensor, UntypedStorage
 
-from keepstep.transparent.tensors import scratch_buffers
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.layout import StorageRole, has_storage
-from keepstep.transparent.tensors.scratch_buffers import ByteRanges
-from keepstep.transparent.tensors.served_state import ServedState
-from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.transparent.tensors.optim import scratch_buffers
+from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
+from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_restore import StateRestore
+from keepstep.transparent.tensors.storages.layout import StorageRole, has_storage
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.tensors import local_tensor
 

@@ -21,8 +21,8 @@ from keepstep.core.replicas.comparison import (
     encode,
     list_names,
 )
-from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.layout import Region, StorageLayout
+from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages.layout import Region, StorageLayout
 from keepstep.worker.session.rank_environment import ranks_per_node
 from keepstep.worker.session.store_errors import StoreErrorGuard
 

@@ -17,14 +17,14 @@ from keepstep.core.replicas.comparison import encode
 from keepstep.core.replicas.table import LARGE_TABLES, OPTIMIZER, PARAMETERS, PER_RANK
 from keepstep.core.types import StatePart
 from keepstep.transparent.tensors.digests import CallRecorder, named_tensors, report_line
-from keepstep.transparent.tensors.layout import (
+from keepstep.transparent.tensors.peers import table_of
+from keepstep.transparent.tensors.state import TensorState
+from keepstep.transparent.tensors.storages.layout import (
     OptimizerValues,
     Region,
     StorageLayout,
     StorageRole,
 )
-from keepstep.transparent.tensors.peers import table_of
-from keepstep.transparent.tensors.state import TensorState
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.state_report import (

@@ -13,17 +13,18 @@ import torch
 from torch.optim import Optimizer
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.tensors import interception, optimizers
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.gradients import register_watched_classes
 from keepstep.transparent.tensors.heap_storages import HeapStorages
-from keepstep.transparent.tensors.layout import StorageLayout
+from keepstep.transparent.tensors.optim import optimizers
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import ServedState
+from keepstep.transparent.tensors.serving import interception
+from keepstep.transparent.tensors.serving.gradients import register_watched_classes
+from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_capture import StateCapture
 from keepstep.transparent.tensors.state_mirroring import StateMirroring
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.state_serving import StateServing
+from keepstep.transparent.tensors.storages.layout import StorageLayout
 
 if TYPE_CHECKING:
     from keepstep.worker.session.faults import Faults

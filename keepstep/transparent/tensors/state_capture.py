@@ -12,20 +12,15 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors import (
-    embedding_tables,
-    findings,
-    interception,
-    optimizers,
-    pages,
-    scratch_buffers,
-    traits,
-)
+from keepstep.transparent.tensors import findings
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.heap_storages import HeapStorages
+from keepstep.transparent.tensors.optim import optimizers, scratch_buffers, traits
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import ServedState
+from keepstep.transparent.tensors.serving import interception
+from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_restore import StateRestore
+from keepstep.transparent.tensors.storages import embedding_tables, pages
 from keepstep.worker.session.recovery_steps import report_inexact
 
 if TYPE_CHECKING:

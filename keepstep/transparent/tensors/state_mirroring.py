@@ -6,11 +6,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
-from keepstep.transparent.tensors import optimizers
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.division import mirrored_optimizers
+from keepstep.transparent.tensors.optim import optimizers
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import ServedState
+from keepstep.transparent.tensors.serving.served_state import ServedState
 
 
 class StateMirroring:

@@ -13,16 +13,17 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import optimizers, pages
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.download import Connection, PieceSource, ReplicaConnection, verify
-from keepstep.transparent.tensors.layout import OptimizerValues
+from keepstep.transparent.tensors.optim import optimizers
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
-from keepstep.transparent.tensors.restore import Copied, TensorRestore, advance_generators
-from keepstep.transparent.tensors.served_state import ServedState
-from keepstep.transparent.tensors.source import MAX_SOURCES, preferred_sources, state_key
+from keepstep.transparent.tensors.restoring.download import Connection, PieceSource, ReplicaConnection, verify
+from keepstep.transparent.tensors.restoring.rebuild import MIRRORED, MirroredTensors, rebuild
+from keepstep.transparent.tensors.restoring.restore import Copied, TensorRestore, advance_generators
+from keepstep.transparent.tensors.serving.served_state import ServedState
+from keepstep.transparent.tensors.serving.source import MAX_SOURCES, preferred_sources, state_key
 from keepstep.transparent.tensors.state_serving import StateServing
+from keepstep.transparent.tensors.storages import pages
+from keepstep.transparent.tensors.storages.layout import OptimizerValues
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.recovery_steps import TransferResult
 from keepstep.worker.session.timeouts import timeout_s

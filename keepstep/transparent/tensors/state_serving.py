@@ -12,17 +12,18 @@ from torch.optim import Optimizer
 
 from keepstep import gpu_waits
 from keepstep.core.worker.events import ServeState
-from keepstep.transparent.tensors import memory, optimizers, traits
 from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
+from keepstep.transparent.tensors.optim import optimizers, traits
 from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.served_state import (
+from keepstep.transparent.tensors.serving.served_state import (
     ServedState,
     ServedTensors,
     UpdateValues,
     used_generators,
 )
-from keepstep.transparent.tensors.source import TensorSource
+from keepstep.transparent.tensors.serving.source import TensorSource
+from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer

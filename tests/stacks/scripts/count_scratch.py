@@ -9,7 +9,7 @@ from pathlib import Path
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from keepstep.transparent.integrations import catalog
-from keepstep.transparent.tensors import scratch_buffers
+from keepstep.transparent.tensors.optim import scratch_buffers
 
 
 def count(optimizer, args, kwargs):

@@ -19,7 +19,7 @@ from keepstep.transparent.checkpointing.shardings import (
     is_a,
     place_in,
 )
-from keepstep.transparent.tensors.scratch_buffers import CALLERS, ScratchBuffers
+from keepstep.transparent.tensors.optim.scratch_buffers import CALLERS, ScratchBuffers
 
 # The attributes with the flat weights and their master weights in ZeRO-1 and 2, BF16_Optimizer and FP16_Optimizer.
 _DEEPSPEED_GROUPS = {

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent import library_limits
-from keepstep.transparent.tensors.scratch_buffers import CALLERS, ScratchBuffers
+from keepstep.transparent.tensors.optim.scratch_buffers import CALLERS, ScratchBuffers
 
 _CALLER = "megatron.core.optimizer.distrib_optimizer:DistributedOptimizer.step_with_ready_grads"
 _READ_EARLY = (

@@ -11,8 +11,8 @@ import torch
 from keepstep.transparent.snapshot.kinds.classify import reduce_record
 from keepstep.transparent.snapshot.large_data import page_guards
 from keepstep.transparent.snapshot.large_data.writes import RecordGuard
-from keepstep.transparent.tensors.embedding_tables import table_storages
-from keepstep.transparent.tensors.slots import Slots, StorageFlag
+from keepstep.transparent.tensors.storages.embedding_tables import table_storages
+from keepstep.transparent.tensors.storages.slots import Slots, StorageFlag
 from tests.unit.transparent.snapshot.running import PYTHONS, assert_restorable, record, restore, write_script
 
 WRITES = """

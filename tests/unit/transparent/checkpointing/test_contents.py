@@ -10,7 +10,7 @@ from torch import nn
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing.contents import StoredTensors, split
 from keepstep.transparent.checkpointing.models import Models, NamedTensor
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 
 
 class Trainer:

@@ -10,7 +10,7 @@ import torch
 from keepstep.transparent.drill.observable import observable_differences
 from keepstep.transparent.drill.verdict import ProcessValues, matters
 from keepstep.transparent.snapshot import Heap, decode
-from keepstep.transparent.tensors import memory, pages
+from keepstep.transparent.tensors.storages import memory, pages
 
 
 class Slots:

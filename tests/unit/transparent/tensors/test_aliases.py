@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from keepstep.transparent.snapshot import Heap
-from keepstep.transparent.tensors import slots
-from keepstep.transparent.tensors.served_state import ServedState
+from keepstep.transparent.tensors.serving.served_state import ServedState
+from keepstep.transparent.tensors.storages import slots
 from tests.support.tensor_ranks import SMALL, Rank, Script, Store
 
 

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import Alone, pages, slots
+from keepstep.transparent.tensors import Alone
+from keepstep.transparent.tensors.storages import pages, slots
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script
 

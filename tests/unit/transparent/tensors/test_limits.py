@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from keepstep.transparent.tensors import NoReplica, optimizers, slots, trees
+from keepstep.transparent.tensors import NoReplica
+from keepstep.transparent.tensors.optim import optimizers
+from keepstep.transparent.tensors.storages import slots, trees
 from tests.support.tensor_ranks import Job, Script
 
 pytestmark = pytest.mark.slow

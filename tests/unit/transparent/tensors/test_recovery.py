@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import slots
+from keepstep.transparent.tensors.storages import slots
 from keepstep.worker.tensors import serialization
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, SMALL, Job, Script, assert_recovers

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage
-from keepstep.transparent.tensors.memory import Reading
-from keepstep.transparent.tensors.scratch_buffers import ByteRanges
+from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
+from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages.layout import Region, StorageLayout, StorageRole, has_storage
+from keepstep.transparent.tensors.storages.memory import Reading
 from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums, device_checksums
 from keepstep.worker.tensors.tensors import in_memory_order

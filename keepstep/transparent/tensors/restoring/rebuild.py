@@ -14,14 +14,20 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import memory, pages, scratch_buffers
 from keepstep.transparent.tensors.division import Division, mirrored_optimizers, shard_of, slot_of_region
-from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole, has_storage
-from keepstep.transparent.tensors.optimizers import updated_by
-from keepstep.transparent.tensors.restore import TensorRestore
-from keepstep.transparent.tensors.slots import StorageFlag
-from keepstep.transparent.tensors.traits import parameters_of
+from keepstep.transparent.tensors.optim import scratch_buffers
+from keepstep.transparent.tensors.optim.optimizers import updated_by
+from keepstep.transparent.tensors.optim.traits import parameters_of
+from keepstep.transparent.tensors.restoring.restore import TensorRestore
+from keepstep.transparent.tensors.serving.gradients import IN_HEAP, Gradients
+from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages.layout import (
+    OptimizerValues,
+    StorageLayout,
+    StorageRole,
+    has_storage,
+)
+from keepstep.transparent.tensors.storages.slots import StorageFlag
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.tensors.tensors import local_tensor
 

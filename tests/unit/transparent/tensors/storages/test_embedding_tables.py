@@ -8,7 +8,8 @@ import torch
 
 from keepstep.transparent import library_limits
 from keepstep.transparent.integrations import torchrec
-from keepstep.transparent.tensors import embedding_tables, optimizers
+from keepstep.transparent.tensors.optim import optimizers
+from keepstep.transparent.tensors.storages import embedding_tables
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks
 
 from keepstep.transparent.process import cpython
-from keepstep.transparent.tensors.optimizers import updated_by
+from keepstep.transparent.tensors.optim.optimizers import updated_by
 
 SCRATCH = "scratch"  # the kind of such a storage's description
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import slots
+from keepstep.transparent.tensors.storages import slots
 from tests.support import tensor_scripts as scripts
 from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, SMALL, Script

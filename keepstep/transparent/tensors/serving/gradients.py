@@ -25,9 +25,10 @@ from torch.distributed.tensor import DTensor
 from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
-from keepstep.transparent.tensors import memory, retention
-from keepstep.transparent.tensors.layout import distribute, has_storage, placement_of
-from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.serving import retention
+from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages.layout import distribute, has_storage, placement_of
+from keepstep.transparent.tensors.storages.memory import Geometry
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named, in_memory_order, local_part, local_tensor
 from keepstep.worker.tensors.value_format import Segment

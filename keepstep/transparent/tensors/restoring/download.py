@@ -12,14 +12,14 @@ from torch import Tensor
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.source import (
+from keepstep.transparent.tensors.serving.source import (
     DIFFERED,
     FINGERPRINTS,
     VERIFY,
     fingerprints_key,
     verification_key,
 )
+from keepstep.transparent.tensors.storages import memory
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session import device_transfer
 from keepstep.worker.session.timeouts import timeout_s

@@ -8,7 +8,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.transparent.tensors import install, optimizers
+from keepstep.transparent.tensors import install
+from keepstep.transparent.tensors.optim import optimizers
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.storages import memory
 from tests.support.tensor_ranks import LARGE, Job, Script
 
 

@@ -20,8 +20,8 @@ from keepstep.core.types import Generation
 from keepstep.core.worker.events import ServeState
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
-from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.served_state import ServedState, ServedTensors
+from keepstep.transparent.tensors.serving.served_state import ServedState, ServedTensors
+from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.session import device_transfer
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.tensors import serialization

@@ -10,7 +10,9 @@ from torch import nn
 
 from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.transparent.tensors import NoReplica, interception, memory, retention
+from keepstep.transparent.tensors import NoReplica
+from keepstep.transparent.tensors.serving import interception, retention
+from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.session import spare_check
 from tests.support import tensor_scripts as scripts
@@ -134,7 +136,7 @@ def test_spare_reports_the_memory_of_its_container(monkeypatch, tmp_path):
     [(scripts.Decays, WIDTH), (scripts.ReadsGradients, WIDTH), (scripts.KeepsAverage, LARGE)],
 )
 def test_copies_that_do_not_fit_change_the_status_until_they_do(monkeypatch, tmp_path, script, width):
-    monkeypatch.setattr("keepstep.transparent.tensors.slots.INLINE_BYTES", 1 << 20)
+    monkeypatch.setattr("keepstep.transparent.tensors.storages.slots.INLINE_BYTES", 1 << 20)
     limit_memory(monkeypatch, tmp_path, HostMemory(0, 1 << 30).headroom_bytes)
     job = Job(script, width)
     job.train(5)

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from keepstep import gpu_waits
-from keepstep.transparent.tensors import interception
-from keepstep.transparent.tensors.gradients import Gradients
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
-from keepstep.transparent.tensors.memory import DeviceOrder
-from keepstep.transparent.tensors.retention import Retention
-from keepstep.transparent.tensors.slots import Slots
-from keepstep.transparent.tensors.trees import Encoder, UnsupportedValueError
+from keepstep.transparent.tensors.serving import interception
+from keepstep.transparent.tensors.serving.gradients import Gradients
+from keepstep.transparent.tensors.serving.retention import Retention
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
+from keepstep.transparent.tensors.storages.memory import DeviceOrder
+from keepstep.transparent.tensors.storages.slots import Slots
+from keepstep.transparent.tensors.storages.trees import Encoder, UnsupportedValueError
 from keepstep.worker.tensors import rng, serialization
 
 # Prefixes of the names of pieces that are not regions as the update left them.

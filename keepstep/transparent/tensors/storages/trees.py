@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.images.pages import is_interned
-from keepstep.transparent.tensors.traits import parameters_of
+from keepstep.transparent.tensors.optim.traits import parameters_of
 from keepstep.worker.mirror.distribution import distributed, distribution_of
 from keepstep.worker.mirror.subclasses import is_flattenable
 from keepstep.worker.tensors import generators, serialization

@@ -13,21 +13,28 @@ from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import memory, optimizers, pages, scratch_buffers
-from keepstep.transparent.tensors.download import PieceSource
-from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.layout import (
+from keepstep.transparent.tensors.optim import optimizers, scratch_buffers
+from keepstep.transparent.tensors.optim.traits import parameters_of
+from keepstep.transparent.tensors.restoring.download import PieceSource
+from keepstep.transparent.tensors.serving.gradients import IN_HEAP, Gradients
+from keepstep.transparent.tensors.serving.served_state import (
+    GRADIENT,
+    HELD,
+    OVERWRITTEN,
+    UpdateValues,
+    is_same_state,
+)
+from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages.layout import (
     Binder,
     OptimizerValues,
     StorageLayout,
     StorageRole,
     has_storage,
 )
-from keepstep.transparent.tensors.memory import Geometry
-from keepstep.transparent.tensors.served_state import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
-from keepstep.transparent.tensors.slots import Slots, StorageEntry, StorageFlag
-from keepstep.transparent.tensors.traits import parameters_of
-from keepstep.transparent.tensors.trees import Merger
+from keepstep.transparent.tensors.storages.memory import Geometry
+from keepstep.transparent.tensors.storages.slots import Slots, StorageEntry, StorageFlag
+from keepstep.transparent.tensors.storages.trees import Merger
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.transfer import TransferManifest

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.tensors.traits import grouped_parameters, parameters_of
+from keepstep.transparent.tensors.optim.traits import grouped_parameters, parameters_of
 from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 

@@ -18,9 +18,9 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import cpython
-from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, allocate, fits, view_of
-from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
-from keepstep.transparent.tensors.trees import Copier, tensors_in
+from keepstep.transparent.tensors.optim.optimizers import family_of, wrapped_names
+from keepstep.transparent.tensors.storages.memory import Geometry, Reading, Selection, allocate, fits, view_of
+from keepstep.transparent.tensors.storages.trees import Copier, tensors_in
 from keepstep.worker.tensors.guard import TensorGuard
 from keepstep.worker.tensors.tensors import local_tensor, versions
 from keepstep.worker.tensors.value_format import Segment

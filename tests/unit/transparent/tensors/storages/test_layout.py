@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from keepstep.transparent.tensors import layout, memory
-from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
+from keepstep.transparent.tensors.storages import layout, memory
+from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 
 
 def stepped_optimizer():

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from torch import Tensor, UntypedStorage
 
 from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
-from keepstep.transparent.tensors import memory, pages
-from keepstep.transparent.tensors.embedding_tables import table_storages
-from keepstep.transparent.tensors.memory import Reading
-from keepstep.transparent.tensors.pages import PAGE_BYTES, StorageRow
+from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages.embedding_tables import table_storages
+from keepstep.transparent.tensors.storages.memory import Reading
+from keepstep.transparent.tensors.storages.pages import PAGE_BYTES, StorageRow
 from keepstep.worker.tensors.tensors import version
 from keepstep.worker.tensors.value_format import Segment
 
