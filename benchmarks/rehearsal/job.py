@@ -36,7 +36,7 @@ from keepstep.client import job as client
 from keepstep.core.state.nodes import SPARE_LABEL
 from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire.tls import TlsFiles
-from keepstep.worker.mirror import writer as mirror_writer
+from keepstep.worker.mirror.transport import writer as mirror_writer
 from tests.support.certificates import Authority
 
 _PHASE_TIMEOUT_S = 300.0  # simulated time

@@ -23,13 +23,13 @@ from benchmarks.workloads.mirror_agent import NODE, TOKEN
 from keepstep.core.types import Attempt, Lineage
 from keepstep.wire.dial import SocketCallback, dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
-from keepstep.worker.mirror.client import MirrorClient
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.mirror import ShardMirror
-from keepstep.worker.mirror.shard import Shard
-from keepstep.worker.mirror.uplink import Assignment, Uplink
-from keepstep.worker.mirror.writer import DATA_CONNECTIONS
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
+from keepstep.worker.mirror.transport.client import MirrorClient
+from keepstep.worker.mirror.transport.uplink import Assignment, Uplink
+from keepstep.worker.mirror.transport.writer import DATA_CONNECTIONS
 from keepstep.worker.tensors.buffers import memory_of
 
 LAYERS = 24

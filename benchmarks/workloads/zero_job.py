@@ -11,7 +11,7 @@ import deepspeed
 import torch
 from torch import nn
 
-from keepstep.worker.mirror.client import MirrorWriter
+from keepstep.worker.mirror.transport.client import MirrorWriter
 
 SETTLED, MEASURED = 5, 6  # steps; the latter are a whole period of the rolling snapshot
 LAYERS = 4

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from keepstep.wire.mirror_memory import WINDOW_BYTES
-from keepstep.worker.mirror import bodies, mapping, uplink
-from keepstep.worker.mirror.client import MirrorError
+from keepstep.worker.mirror.transport import bodies, mapping, uplink
+from keepstep.worker.mirror.transport.client import MirrorError
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.pinned import DeviceReader

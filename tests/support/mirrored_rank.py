@@ -9,7 +9,7 @@ from torch import nn
 from keepstep.core.types import Attempt, Lineage
 from keepstep.worker.mirror.mirror import ShardMirror
 from keepstep.worker.mirror.rebuild import reachable, rebuild
-from keepstep.worker.mirror.shard import Codec, Shard, local
+from keepstep.worker.mirror.shard.shard import Codec, Shard, local
 from keepstep.worker.tensors.serialization import from_bytes, to_bytes
 
 CODEC = Codec(to_bytes, from_bytes)

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from keepstep.core.types import Attempt, Lineage
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.mirroring.stash import Stash, stash_tensors, stashed_lineage
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.mirror import ShardMirror
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
 from tests.support.mirrors import MirrorNodes, mirror_nodes
 from tests.support.tensor_ranks import SMALL, Job, Rank, Script
 

@@ -10,7 +10,7 @@ from keepstep.inputs.host_memory import HostMemory
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.dial import dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
-from keepstep.worker.mirror.client import MirrorClient
+from keepstep.worker.mirror.transport.client import MirrorClient
 
 TOKEN = "mirror-token"
 

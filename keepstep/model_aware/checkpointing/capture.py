@@ -33,7 +33,7 @@ from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.messages import WHOLE
-from keepstep.worker.mirror.distribution import distribution_of
+from keepstep.worker.mirror.shard.distribution import distribution_of
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import is_frozen, local_part, storage_key
 

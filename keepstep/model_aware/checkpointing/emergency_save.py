@@ -23,8 +23,8 @@ from keepstep.model_aware.mirroring.values import ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
-from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
+from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.fetch import fetch_record
 
 

@@ -20,10 +20,10 @@ from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
 from keepstep.model_aware.mirroring.values import MODES, RankValues, ValueTracker, leftover_gradients, predict
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import decode_record
-from keepstep.worker.mirror.client import MirrorReader
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import extras, rebuild_copy
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
+from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
 

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from keepstep.checkpoint.reader import SavedTensorSpec
 from keepstep.model_aware.checkpointing.saved_state import StateTensor
 from keepstep.model_aware.state.registry import Protected
-from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
+from keepstep.worker.mirror.shard.distribution import Distribution, distributed, distribution_of
 from keepstep.worker.tensors.tensors import dtype_named, local_part
 
 

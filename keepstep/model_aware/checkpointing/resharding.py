@@ -20,7 +20,7 @@ from keepstep.model_aware.checkpointing.optimizer_state import owned_parameters
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState, StateTensor
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.registry import Protected
-from keepstep.worker.mirror.distribution import distribution_of
+from keepstep.worker.mirror.shard.distribution import distribution_of
 from keepstep.worker.tensors.tensors import local_part
 from keepstep.worker.tensors.zero import is_zero
 

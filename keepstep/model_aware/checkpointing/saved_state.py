@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from keepstep.worker.mirror.distribution import Distribution
+from keepstep.worker.mirror.shard.distribution import Distribution
 from keepstep.worker.tensors import serialization
 
 VALUES_BLOB, RECORD_BLOB = "values", "record"

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from keepstep.checkpoint.pieces import KeyPath, ShardPosition
 from keepstep.model_aware.checkpointing.saved_state import StateTensor
-from keepstep.worker.mirror.distribution import Distribution
+from keepstep.worker.mirror.shard.distribution import Distribution
 from keepstep.worker.tensors import serialization
 
 

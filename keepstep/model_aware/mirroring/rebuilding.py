@@ -14,9 +14,9 @@ from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import StateRecorder, is_incomplete
 from keepstep.worker.groups.store import AgentStore
-from keepstep.worker.mirror.client import MirrorReader
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import extras, reachable
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.mirror_lookup import MirrorLookup

@@ -36,7 +36,7 @@ from keepstep.transparent.tensors.serving.served_state import HELD
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fetch, Fetched
 from keepstep.wire.tls import TlsFiles
-from keepstep.worker.mirror.client import MirrorClient, MirrorReader
+from keepstep.worker.mirror.transport.client import MirrorClient, MirrorReader
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.peer_client import PeerDirectory
 from keepstep.worker.session.fetch import retry_lookup, with_chunks

@@ -24,10 +24,10 @@ from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.mirroring.stash import Stash, stashed_lineage
-from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import RebuildError, reachable, rebuild_copy
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
+from keepstep.worker.mirror.transport.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.session.session import Session
 from keepstep.worker.tensors.buffers import memory_of
 

@@ -17,8 +17,8 @@ from keepstep.transparent.drill.room import GrowthCheck
 from keepstep.transparent.drill.stall import StallClock
 from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
-from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
+from keepstep.worker.mirror.transport.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.session.session import Session
 from keepstep.worker.tensors import serialization
 from keepstep.worker.transfer import TensorSpec, TransferManifest

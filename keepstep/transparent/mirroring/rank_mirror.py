@@ -20,11 +20,11 @@ from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.transparent.tensors.optim import zero
 from keepstep.transparent.tensors.optim.traits import defers_update
-from keepstep.worker.mirror.client import MirrorError
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of
 from keepstep.worker.mirror.gradients import create_hook_tables
 from keepstep.worker.mirror.rebuild import Rebuilt
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.transport.client import MirrorError
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.mirror_lookup import MirrorLookup
 from keepstep.worker.session.session import Session

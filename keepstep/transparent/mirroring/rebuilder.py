@@ -19,8 +19,8 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, replica_ranks, stashed_lineage
 from keepstep.transparent.tensors import TensorState
-from keepstep.worker.mirror.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import retry_lookup
 from keepstep.worker.session.mirror_lookup import MirrorLookup

@@ -19,7 +19,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.restoring.download import Connection
 from keepstep.transparent.tensors.serving.served_state import HELD
 from keepstep.transparent.tensors.serving.source import state_key
-from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
+from keepstep.worker.mirror.transport.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.buffers import memory_of

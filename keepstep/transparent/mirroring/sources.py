@@ -14,10 +14,10 @@ from keepstep.transparent.mirroring.shared_tensors import read_stored
 from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.worker.mirror.attachments import has_attachment, read_attachment
-from keepstep.worker.mirror.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import Rebuilt, reachable, rebuild
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
+from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
 from keepstep.worker.session.recovery_steps import TransferResult
 from keepstep.worker.session.session import Session
 

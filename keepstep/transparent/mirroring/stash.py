@@ -20,9 +20,9 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
-from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization

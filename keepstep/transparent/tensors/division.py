@@ -17,7 +17,7 @@ from keepstep.transparent.tensors.optim import zero
 from keepstep.transparent.tensors.optim.optimizers import family_of, updated_by
 from keepstep.transparent.tensors.optim.traits import hides_parameters, parameters_of
 from keepstep.transparent.tensors.storages.layout import Region, StorageLayout, StorageRole, has_storage
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.tensors.tensors import local_tensor
 from keepstep.worker.tensors.value_format import Segment
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
-from keepstep.worker.mirror import entries
-from keepstep.worker.mirror.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.entries import TensorPart
-from keepstep.worker.mirror.uplink import Uplink
+from keepstep.worker.mirror.transport import entries
+from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
+from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.uplink import Uplink
 
 _PIECE_BYTES = 64 << 20
 

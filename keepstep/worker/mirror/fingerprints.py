@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.host_copies import HostCopy
-from keepstep.worker.mirror.shard import Codec, ShardContents
+from keepstep.worker.mirror.shard.shard import Codec, ShardContents
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import device_checksums
 

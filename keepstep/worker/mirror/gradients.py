@@ -19,13 +19,13 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.worker.mirror.entries import TensorPart, placed
 from keepstep.worker.mirror.fingerprints import Checksums
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.scaling import find_factor, scaled
-from keepstep.worker.mirror.shard import Shard, plain
-from keepstep.worker.mirror.staging import gains_from_early_copy
-from keepstep.worker.mirror.uplink import Uplink
+from keepstep.worker.mirror.shard.shard import Shard, plain
+from keepstep.worker.mirror.transport.entries import TensorPart, placed
+from keepstep.worker.mirror.transport.staging import gains_from_early_copy
+from keepstep.worker.mirror.transport.uplink import Uplink
 from keepstep.worker.tensors.device_budget import budget_of
 
 _memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *[ctypes.c_size_t] * 3)(("memcmp", ctypes.pythonapi))

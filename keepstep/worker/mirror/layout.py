@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.replay import is_elementwise
-from keepstep.worker.mirror.shard import Shard, ShardContents, flat
+from keepstep.worker.mirror.shard.shard import Shard, ShardContents, flat
 from keepstep.worker.mirror.sizing import SLOTS
+from keepstep.worker.mirror.transport.entries import TensorPart
 
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
 _MINOR_PARTS = 32  # tensors of up to 1/32 of the trained bytes may get groups of their own

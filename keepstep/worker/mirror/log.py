@@ -13,7 +13,7 @@ from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, encode_index
 from keepstep.worker.mirror.survey import ShardSurvey
-from keepstep.worker.mirror.uplink import Uplink
+from keepstep.worker.mirror.transport.uplink import Uplink
 
 
 class RebuildPlanLog:

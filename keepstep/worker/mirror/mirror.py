@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror import fingerprints, sizing
 from keepstep.worker.mirror.attachments import AttachmentCost
-from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.host_copies import AfterCopies
 from keepstep.worker.mirror.layout import ShardLayout
@@ -23,10 +22,11 @@ from keepstep.worker.mirror.log import RebuildPlanLog
 from keepstep.worker.mirror.observer import ReplayObserver, StepCheck, gradients_of
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
-from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
-from keepstep.worker.mirror.structure import PendingDescription
+from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, UnsupportedStateError
+from keepstep.worker.mirror.shard.structure import PendingDescription
 from keepstep.worker.mirror.survey import ShardSurvey, ShardSurveyor
-from keepstep.worker.mirror.uplink import Assignment, Uplink
+from keepstep.worker.mirror.transport.client import MirrorClient
+from keepstep.worker.mirror.transport.uplink import Assignment, Uplink
 from keepstep.worker.process import overhead
 
 ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s

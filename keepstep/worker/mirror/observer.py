@@ -26,7 +26,7 @@ from keepstep.worker.mirror.fingerprints import (
 )
 from keepstep.worker.mirror.host_copies import HostCopy
 from keepstep.worker.mirror.rebuild_plans import Findings
-from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
+from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents
 
 EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state
 TRIAL_INTERVAL = 64  # later updates between trials

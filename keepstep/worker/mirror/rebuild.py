@@ -13,13 +13,15 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
-from keepstep.worker.mirror import entries, fingerprints, structure
-from keepstep.worker.mirror.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.entries import TensorPart
+from keepstep.worker.mirror import fingerprints
 from keepstep.worker.mirror.fingerprints import Fingerprints, fingerprints_of
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
 from keepstep.worker.mirror.replay import apply_update
-from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, local
+from keepstep.worker.mirror.shard import structure
+from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, local
+from keepstep.worker.mirror.transport import entries
+from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
+from keepstep.worker.mirror.transport.entries import TensorPart
 from keepstep.worker.tensors.buffers import memory_of
 
 

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.worker.mirror.replay_rules import RULES, rule_for
-from keepstep.worker.mirror.shard import (
+from keepstep.worker.mirror.shard.shard import (
     Codec,
     Shard,
     ShardContents,

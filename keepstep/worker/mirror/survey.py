@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.fingerprints import Fingerprinter
 from keepstep.worker.mirror.layout import ShardLayout, signature_of
-from keepstep.worker.mirror.shard import Codec, Shard, is_simple, simple_attributes
-from keepstep.worker.mirror.structure import Describer, PendingDescription
+from keepstep.worker.mirror.shard.shard import Codec, Shard, is_simple, simple_attributes
+from keepstep.worker.mirror.shard.structure import Describer, PendingDescription
+from keepstep.worker.mirror.transport.entries import TensorPart
 from keepstep.worker.tensors.guard import TensorGuard
 
 

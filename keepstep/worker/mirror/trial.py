@@ -17,7 +17,7 @@ from keepstep.worker.mirror.fingerprints import (
     fingerprints_of,
 )
 from keepstep.worker.mirror.replay import apply_update, is_elementwise
-from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, is_bulk
+from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, is_bulk
 from keepstep.worker.tensors.device_budget import budget_of
 
 _BUDGET_BYTES = 256 << 20  # of copied state, unless a single parameter has more

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.core.events import MirrorChanged
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.mirror import Coverage, ShardMirror
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session
 

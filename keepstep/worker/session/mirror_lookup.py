@@ -7,10 +7,10 @@ from typing import Any
 
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError, ProtectionError
-from keepstep.worker.mirror.client import MirrorReader
-from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import RebuildError, Rebuilt, reachable, rebuild
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.codec import CODEC
+from keepstep.worker.mirror.shard.shard import Shard
+from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.session import Session
 

@@ -55,7 +55,7 @@ from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import GroupStatus
 from keepstep.worker.groups.store import AgentStore
-from keepstep.worker.mirror.client import MirrorClient
+from keepstep.worker.mirror.transport.client import MirrorClient
 from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.process.error_classifier import shorten_error
 from keepstep.worker.process.error_origin import at_script_line

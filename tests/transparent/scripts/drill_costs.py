@@ -28,7 +28,7 @@ def slow_down(owner, name):
 def scale_costs(case):
     from keepstep.core import drill_budget
     from keepstep.transparent.drill import recording, source
-    from keepstep.worker.mirror.client import MirrorReader
+    from keepstep.worker.mirror.transport.client import MirrorReader
     from keepstep.worker.transfer import server
 
     if case == "repeats":  # two steps gather 16 models and scatter 4, of which 6 in all are distinct

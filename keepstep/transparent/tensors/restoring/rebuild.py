@@ -28,7 +28,7 @@ from keepstep.transparent.tensors.storages.layout import (
     has_storage,
 )
 from keepstep.transparent.tensors.storages.slots import StorageFlag
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.tensors.tensors import local_tensor
 
 MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complements the mirror

@@ -22,8 +22,8 @@ from torch.optim import Optimizer
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.images.pages import is_interned
 from keepstep.transparent.tensors.optim.traits import parameters_of
-from keepstep.worker.mirror.distribution import distributed, distribution_of
-from keepstep.worker.mirror.subclasses import is_flattenable
+from keepstep.worker.mirror.shard.distribution import distributed, distribution_of
+from keepstep.worker.mirror.shard.subclasses import is_flattenable
 from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})

@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 from keepstep.agent.metrics import NodeMetrics
-from keepstep.worker.mirror.client import MirrorClient
+from keepstep.worker.mirror.transport.client import MirrorClient
 from keepstep.worker.process.peer_client import PeerDirectory
 from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import TOKEN, run

@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor, Partial, Shard, distribute_tensor
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from keepstep.worker.mirror.shard import local
+from keepstep.worker.mirror.shard.shard import local
 from tests.support.mirrored_rank import Rank, state_of
 from tests.support.mirrors import mirror_nodes
 

@@ -6,9 +6,9 @@ import pytest
 
 from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.worker.mirror import uplink
-from keepstep.worker.mirror.bodies import LARGE_BYTES
-from keepstep.worker.mirror.staging import Stager
+from keepstep.worker.mirror.transport import uplink
+from keepstep.worker.mirror.transport.bodies import LARGE_BYTES
+from keepstep.worker.mirror.transport.staging import Stager
 from tests.support.mirrored_rank import Rank, WideNet
 from tests.support.mirrors import mirror_nodes
 from tests.support.waiting import wait_until

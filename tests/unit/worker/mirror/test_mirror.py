@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
-from keepstep.worker.mirror import uplink
 from keepstep.worker.mirror.rebuild import reachable, rebuild_copy
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.sizing import GroupSize, estimate
-from keepstep.worker.mirror.staging import Staged
+from keepstep.worker.mirror.transport import uplink
+from keepstep.worker.mirror.transport.staging import Staged
 from tests.support.mirrored_rank import CODEC, Net, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
@@ -128,7 +128,7 @@ def test_wait_for_a_stalled_mirror_is_bounded(nodes, monkeypatch):
     with unchecked(Rank(nodes)).start() as rank:
         rank.train(2).mirror.flush()
         monkeypatch.setattr(Staged, "write_to", stalled)
-        monkeypatch.setattr("keepstep.worker.mirror.writer._JOIN_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("keepstep.worker.mirror.transport.writer._JOIN_TIMEOUT_S", 0.0)
         monkeypatch.setattr(rank.mirror._uplink, "_timeout_s", 0.01)
         try:
             assert not rank.train(1).covered

@@ -9,7 +9,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from keepstep.worker.mirror.fingerprints import digest_of
-from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.mirror.shard.shard import Shard
 from tests.support.mirrored_rank import CODEC, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.mirrors import MirrorEntry, MirrorExtent
-from keepstep.worker.mirror.mapping import MirrorMapping
+from keepstep.worker.mirror.transport.mapping import MirrorMapping
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksum import BLOCK_BYTES, checksum
 from keepstep.worker.transfer.pinned import DeviceReader

@@ -18,7 +18,7 @@ from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.mirror_memory import RequestFile
 from keepstep.wire.mirrors import MAX_KEY_CHARS, MAX_META_BYTES, MirrorEntry, MirrorPut, MirrorReply
-from keepstep.worker.mirror.bodies import (
+from keepstep.worker.mirror.transport.bodies import (
     GATHER_BYTES,
     LARGE_BYTES,
     Body,
@@ -27,7 +27,7 @@ from keepstep.worker.mirror.bodies import (
     HostBody,
     description_checksum,
 )
-from keepstep.worker.mirror.mapping import MirrorMapping
+from keepstep.worker.mirror.transport.mapping import MirrorMapping
 
 MAX_QUEUED = 65_536
 DATA_CONNECTIONS = 4  # or one per rail, if that is more

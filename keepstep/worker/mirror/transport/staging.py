@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from keepstep.worker.mirror import entries
-from keepstep.worker.mirror.bodies import LARGE_BYTES, ROW_BYTES, BodyWriter, sum_columns
-from keepstep.worker.mirror.entries import TensorPart
+from keepstep.worker.mirror.transport import entries
+from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, ROW_BYTES, BodyWriter, sum_columns
+from keepstep.worker.mirror.transport.entries import TensorPart
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.pinned import await_event, tolerate_graph_capture

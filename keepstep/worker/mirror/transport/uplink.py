@@ -14,13 +14,13 @@ from torch import Tensor
 from keepstep.core.text import size
 from keepstep.core.types import Lineage
 from keepstep.inputs.host_memory import has_room_for_copies
-from keepstep.worker.mirror.bodies import Body, HostBody
-from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
-from keepstep.worker.mirror.delay import DelayMeter
-from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
-from keepstep.worker.mirror.staging import Staged, Stager, in_place
-from keepstep.worker.mirror.writer import DATA_CONNECTIONS
+from keepstep.worker.mirror.transport.bodies import Body, HostBody
+from keepstep.worker.mirror.transport.client import Entry, MirrorClient, MirrorWriter
+from keepstep.worker.mirror.transport.delay import DelayMeter
+from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.staging import Staged, Stager, in_place
+from keepstep.worker.mirror.transport.writer import DATA_CONNECTIONS
 
 MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable
 FIRST_RETRY_S, LAST_RETRY_S = 0.5, 300.0

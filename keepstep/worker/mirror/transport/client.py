@@ -27,10 +27,10 @@ from keepstep.wire.mirrors import (
     MirrorOpen,
     MirrorReply,
 )
-from keepstep.worker.mirror.bodies import GATHER_BYTES, description_checksum, receive_body
-from keepstep.worker.mirror.writer import MirrorError as MirrorError
-from keepstep.worker.mirror.writer import MirrorWriter as MirrorWriter
-from keepstep.worker.mirror.writer import receive_reply
+from keepstep.worker.mirror.transport.bodies import GATHER_BYTES, description_checksum, receive_body
+from keepstep.worker.mirror.transport.writer import MirrorError as MirrorError
+from keepstep.worker.mirror.transport.writer import MirrorWriter as MirrorWriter
+from keepstep.worker.mirror.transport.writer import receive_reply
 
 Entry: TypeAlias = MirrorEntry
 

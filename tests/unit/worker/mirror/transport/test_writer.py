@@ -10,13 +10,13 @@ import threading
 import pytest
 
 from keepstep.wire import mirror_memory
-from keepstep.worker.mirror import writer as writer_module
-from keepstep.worker.mirror.bodies import HostBody
-from keepstep.worker.mirror.staging import Staged, Stager
+from keepstep.worker.mirror.transport import writer as writer_module
+from keepstep.worker.mirror.transport.bodies import HostBody
+from keepstep.worker.mirror.transport.staging import Staged, Stager
 from tests.support.mirrored_rank import Rank, WideNet
 from tests.support.mirrors import mirror_nodes, socket_traffic
 from tests.support.waiting import wait_until
-from tests.unit.worker.mirror.test_client import MIB, WAIT_S, content, put
+from tests.unit.worker.mirror.transport.test_client import MIB, WAIT_S, content, put
 
 RAILS = ("127.0.0.2", "127.0.0.3")
 
@@ -112,7 +112,11 @@ def deny(*_):
     [
         ("keepstep.wire.mirror_memory.create_file", deny, "not allowed here"),
         ("keepstep.wire.mirror_memory.open_file", deny, "through /proc"),
-        ("keepstep.worker.mirror.client.pid_scope", lambda: "other", "cannot see the rank's process"),
+        (
+            "keepstep.worker.mirror.transport.client.pid_scope",
+            lambda: "other",
+            "cannot see the rank's process",
+        ),
         ("resource.getrlimit", lambda _: (MIB, resource.RLIM_INFINITY), "ulimit -f"),
     ],
 )

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.distributed.tensor import DTensor
 
-from keepstep.worker.mirror.distribution import distributed, distribution_of
+from keepstep.worker.mirror.shard.distribution import distributed, distribution_of
 
 # Follows the original key. Alone it names the description, and with a suffix an inner tensor.
 _SEPARATOR = "::"

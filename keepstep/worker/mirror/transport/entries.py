@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from keepstep.worker.mirror.shard import Address
+from keepstep.worker.mirror.shard.shard import Address
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named
 

@@ -11,8 +11,8 @@ from keepstep.errors import WireError
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.wire import handshake, listener
 from keepstep.wire.address import parse_address
-from keepstep.worker.mirror import client as client_module
-from keepstep.worker.mirror.client import MirrorClient, MirrorError
+from keepstep.worker.mirror.transport import client as client_module
+from keepstep.worker.mirror.transport.client import MirrorClient, MirrorError
 from keepstep.worker.tensors.buffers import view
 from tests.support.certificates import Authority
 from tests.support.mirrors import mirror_nodes
@@ -111,7 +111,7 @@ def test_replaced_entries_reuse_their_memory(nodes, write):
 
 
 def test_entry_that_is_abandoned_halfway_changes_nothing(nodes, write, monkeypatch):
-    monkeypatch.setattr("keepstep.worker.mirror.writer._JOIN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("keepstep.worker.mirror.transport.writer._JOIN_TIMEOUT_S", 0.0)
     writer, parts = write(), PausedParts()
     assert put(writer, "base", b"old") and put(writer, "log", b"kept")
     ticket = writer.put("base", parts, step=2, size_bytes=parts.size_bytes, drop=["log"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keepstep.worker.mirror.delay import DelayMeter
+from keepstep.worker.mirror.transport.delay import DelayMeter
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
 from keepstep.worker.mirror.host_copies import HostCopy
-from keepstep.worker.mirror.shard import Address, Shard, ShardContents, is_bulk, is_simple, local
-from keepstep.worker.mirror.subclasses import flattened, unflatten
+from keepstep.worker.mirror.shard.distribution import Distribution, distributed, distribution_of
+from keepstep.worker.mirror.shard.shard import Address, Shard, ShardContents, is_bulk, is_simple, local
+from keepstep.worker.mirror.shard.subclasses import flattened, unflatten
 from keepstep.worker.tensors.tensors import dtype_named
 
 Description = tuple[Any, ...]

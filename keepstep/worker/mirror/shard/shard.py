@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from keepstep.worker.mirror.subclasses import flattened
+from keepstep.worker.mirror.shard.subclasses import flattened
 from keepstep.worker.tensors.device_budget import budgeted_contiguous
 
 # Attributes that PyTorch, its schedulers and its GradScaler set on any optimizer.

@@ -1,0 +1,4 @@
+"""Describes a rank's state as the plain tensors and values that a mirror holds, in both modes.
+
+Start with `shard.py`. The tests are in `tests/unit/worker/mirror/`.
+"""
