@@ -17,7 +17,7 @@ from benchmarks.rehearsal.thread_groups import current_group
 from keepstep.worker.groups import gloo
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.session import recovery_steps
+from keepstep.worker.session.recovery import recovery_steps
 
 _GLOO_ADDRESS_BYTES = 160
 _NCCL_ID_BYTES = 128

@@ -31,7 +31,7 @@ from keepstep.transparent.tensors import peers
 from keepstep.wire import codec
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.process import agent_client, stop_signal
-from keepstep.worker.session import recovery_steps
+from keepstep.worker.session.recovery import recovery_steps
 
 # A thread that waits for the GIL wakes at this interval, and there are thousands.
 _SWITCH_INTERVAL_S = 2.0

@@ -40,12 +40,12 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S, NcclRequest
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.session import fetch, recovery_steps
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.joining import rank_in, start_fresh
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.session.progress import LoopProgress
+from keepstep.worker.session.recovery import fetch, recovery_steps
 from keepstep.worker.session.reports import ReportWriter
+from keepstep.worker.session.startup.joining import rank_in, start_fresh
 from keepstep.worker.session.state_report import FINGERPRINT_STEP
 
 PEER_LOST = -1  # the result of a collective that has failed

@@ -13,7 +13,7 @@ from keepstep.transparent.mirroring import rank_mirror, stash
 from keepstep.transparent.tensors import peers
 from keepstep.worker.mirror.mirror import Coverage
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorError, MirrorReader, MirrorWriter
-from keepstep.worker.session import mirror_assignment
+from keepstep.worker.session.recovery import mirror_assignment
 from keepstep.worker.session.session import Session
 from keepstep.worker.tensors import serialization
 

@@ -70,7 +70,7 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
     import torch
     import torch.distributed as dist
 
-    from keepstep.worker.session.device_transfer import chunk_checksum
+    from keepstep.worker.session.recovery.device_transfer import chunk_checksum
     from keepstep.worker.tensors.fingerprint import digest
     from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest, receive
     from keepstep.worker.transfer.device_copy import DeviceCopy

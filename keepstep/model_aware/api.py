@@ -43,12 +43,12 @@ from keepstep.worker.process.self_test import MODEL_AWARE_PART, NCCL_PART, why_s
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, why_unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.group_setup import group_setup
-from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.shutdown import has_invalid_results
+from keepstep.worker.session.startup.group_setup import group_setup
+from keepstep.worker.session.startup.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
 SPAWNED = (

@@ -23,7 +23,7 @@ from keepstep.model_aware.loaders.components import epoch_setter
 from keepstep.model_aware.loaders.samplers import NO_BATCH
 from keepstep.patching.patches import Patches
 from keepstep.worker.groups.gloo import keep_until_exit
-from keepstep.worker.session import spare_start
+from keepstep.worker.session.startup import spare_start
 
 
 def start(backend: str | None, reason: str) -> None:

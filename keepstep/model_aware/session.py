@@ -19,9 +19,9 @@ from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import describe_setup_failure
-from keepstep.worker.session.group_setup import group_setup
-from keepstep.worker.session.recovery_steps import connect_group
+from keepstep.worker.session.recovery.recovery_steps import connect_group
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.startup.group_setup import group_setup
 
 IN_OPTIMIZER = (
     "{name} during optimizer.step() (in the optimizer or a step hook), after the step was committed: a failure there "

@@ -49,12 +49,12 @@ from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import overhead
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.nan_watch import NanWatch
 from keepstep.worker.session.progress import LoopProgress
-from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
+from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact, report_resumed
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
+from keepstep.worker.session.watchers.nan_watch import NanWatch
 from keepstep.worker.transfer import pinned
 
 MAX_LISTED = 3

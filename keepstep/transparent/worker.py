@@ -44,9 +44,9 @@ from keepstep.worker.process import output
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.devices import has_current_context, shown_gpu
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
+from keepstep.worker.session.startup.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.tensors.device_budget import budget_of
 
 _NO_PROGRESS = (

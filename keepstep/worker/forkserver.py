@@ -24,7 +24,7 @@ from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
 from keepstep.worker.process.script_runner import run
 from keepstep.worker.session.rank_environment import guard_rank_variables, recording_rank_reads
-from keepstep.worker.session.spare_start import wait_for_rank
+from keepstep.worker.session.startup.spare_start import wait_for_rank
 
 # Both modes are built on this package, so they are loaded by name.
 MODEL_AWARE_API = "keepstep.model_aware.api"

@@ -8,7 +8,7 @@ import torch
 from keepstep.core.events import NanFound
 from keepstep.core.worker.settings import WorkerSettings
 from keepstep.ledger.checkpoints import list_checkpoints
-from keepstep.worker.session.nan_watch import NanWatch
+from keepstep.worker.session.watchers.nan_watch import NanWatch
 from tests.cuda.stub import control
 from tests.integration.checkpoints.test_nan_weights import SCRIPT, reported_ranges
 

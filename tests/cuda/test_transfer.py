@@ -23,7 +23,7 @@ from keepstep.model_aware.recovery.manifests import state_checksums
 from keepstep.model_aware.recovery.migration_source import MigrationKeys, ModelAwareMigrationSource
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.groups.nccl import ENVIRONMENT
-from keepstep.worker.session.device_transfer import chunk_checksum
+from keepstep.worker.session.recovery.device_transfer import chunk_checksum
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.fingerprint import digests
 from keepstep.worker.transfer import TransferCancelledError, device_copy, fetch_manifest, receive

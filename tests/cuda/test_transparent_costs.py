@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from keepstep.worker.session import stall_watch
+from keepstep.worker.session.watchers import stall_watch
 from keepstep.worker.tensors.checksums import checksums
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control

@@ -91,7 +91,7 @@ def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str]
         module = "keepstep.transparent.startup.bootstrap"
     elif placement.rank is None or spec.checkpoints is not None or spec.launch != "program":
         # A rank runs through it too, since only its caller sees the exception behind a script's `sys.exit(1)`.
-        module = "keepstep.worker.session.spare_start"
+        module = "keepstep.worker.session.startup.spare_start"
     else:
         return None
     return [sys.executable, "-u", "-c", _STARTER.format(module), *command_line(spec)]

@@ -2,7 +2,7 @@
 
 Such a process is a spare of transparent mode without a worker ID, so the controller does not know it. It runs the
 script in the sandbox until that needs its rank. There it waits on a pipe for the variables of its slot's next worker,
-and exits if the pipe closes first. See `keepstep.worker.session.spare_start` for its side.
+and exits if the pipe closes first. See `keepstep.worker.session.startup.spare_start` for its side.
 """
 
 from __future__ import annotations

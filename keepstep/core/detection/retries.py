@@ -1,7 +1,7 @@
 """Decide when to retry a collective that all its members have entered, but that does not complete.
 
 A retry reconnects the same workers, as after any failure report. The ranks measure how long they have been stalled
-(`keepstep.worker.session.stall_watch`), and their flight recorders show that nobody is missing.
+(`keepstep.worker.session.watchers.stall_watch`), and their flight recorders show that nobody is missing.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.worker.mirror.rebuild import reachable
 from keepstep.worker.mirror.transport.client import MirrorReader
-from keepstep.worker.session.fetch import fetch_record
+from keepstep.worker.session.recovery.fetch import fetch_record
 
 
 class ModelAwareEmergencySaver:

@@ -42,12 +42,12 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier, overhead
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.nan_watch import NanWatch
 from keepstep.worker.session.progress import LoopProgress
-from keepstep.worker.session.recovery_steps import report_resumed
+from keepstep.worker.session.recovery.recovery_steps import report_resumed
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
+from keepstep.worker.session.watchers.nan_watch import NanWatch
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.generators import is_generator, set_state_of, state_of
 from keepstep.worker.tensors.tensor_bytes import extend_read_ahead, read_ahead

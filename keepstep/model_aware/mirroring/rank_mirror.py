@@ -20,7 +20,7 @@ from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.shard.shard import Shard
-from keepstep.worker.session.mirror_assignment import MirrorAssignment
+from keepstep.worker.session.recovery.mirror_assignment import MirrorAssignment
 from keepstep.worker.tensors import serialization, zero
 
 

@@ -18,9 +18,9 @@ from keepstep.worker.mirror.rebuild import extras, reachable
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.fetch import fetch_record
-from keepstep.worker.session.mirror_lookup import MirrorLookup
-from keepstep.worker.session.recovery_steps import TransferResult
+from keepstep.worker.session.recovery.fetch import fetch_record
+from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
+from keepstep.worker.session.recovery.recovery_steps import TransferResult
 from keepstep.worker.tensors import rng, serialization
 
 _CANNOT_GO_BACK = "values/cannot-go-back"  # set if some rank cannot return to the previous step

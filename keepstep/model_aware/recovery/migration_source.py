@@ -18,9 +18,9 @@ from keepstep.core.worker.events import PlanDue
 from keepstep.model_aware.recovery.manifests import build_manifest, state_checksums
 from keepstep.model_aware.state.gradients import gradients_of
 from keepstep.worker.process import overhead
-from keepstep.worker.session.device_transfer import uses_nccl
-from keepstep.worker.session.recovery_steps import all_sources_ready
-from keepstep.worker.session.state_server import start_state_server
+from keepstep.worker.session.recovery.device_transfer import uses_nccl
+from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
+from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.tensors.tensors import local_part
 from keepstep.worker.transfer import StateServer
 from keepstep.worker.transfer.pinned import Buffer

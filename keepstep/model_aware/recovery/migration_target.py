@@ -31,7 +31,7 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.process import priority
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.fetch import fetch_record
+from keepstep.worker.session.recovery.fetch import fetch_record
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
 from keepstep.worker.transfer import (

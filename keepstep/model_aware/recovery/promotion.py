@@ -24,7 +24,7 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import priority
 from keepstep.worker.session.rank_environment import exit_if_child_read_rank, set_rank_environment
-from keepstep.worker.session.spare_check import device_of, held_bytes
+from keepstep.worker.session.startup.spare_check import device_of, held_bytes
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import zero
 from keepstep.worker.tensors.tensors import storage_key

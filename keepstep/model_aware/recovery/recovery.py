@@ -35,7 +35,7 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
-from keepstep.worker.session.recovery_steps import (
+from keepstep.worker.session.recovery.recovery_steps import (
     TransferResult,
     attempt,
     connect_group,

@@ -25,11 +25,11 @@ from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
-from keepstep.worker.session import device_transfer
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.fetch import fetch_record
-from keepstep.worker.session.recovery_steps import TransferResult
-from keepstep.worker.session.state_server import start_state_server
+from keepstep.worker.session.recovery import device_transfer
+from keepstep.worker.session.recovery.fetch import fetch_record
+from keepstep.worker.session.recovery.recovery_steps import TransferResult
+from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
 from keepstep.worker.transfer import (

@@ -39,7 +39,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorReader
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.peer_client import PeerDirectory
-from keepstep.worker.session.fetch import retry_lookup, with_chunks
+from keepstep.worker.session.recovery.fetch import retry_lookup, with_chunks
 
 OFFERED_STEPS = 2  # the last committed step, and an attempt at the next
 MAX_SEARCHED_PEERS = 64

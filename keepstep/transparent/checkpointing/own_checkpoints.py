@@ -26,7 +26,7 @@ from keepstep.transparent.sandbox import checkpoints, paths, places
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.session import spare_start
+from keepstep.worker.session.startup import spare_start
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -264,6 +264,6 @@ class OwnCheckpointCheck:
 
 def _has_nan_weights(optimizer: Optimizer) -> bool:
     from keepstep.transparent.tensors.optim.traits import parameters_of
-    from keepstep.worker.session.nan_watch import any_nan
+    from keepstep.worker.session.watchers.nan_watch import any_nan
 
     return any_nan(parameters_of(optimizer))

@@ -37,8 +37,8 @@ from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_
 from keepstep.transparent.tensors.serving.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import input_recorder, stop_signal
-from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.part_writer import PartWriter
+from keepstep.worker.session.recovery.fetch import fetch_record
 from keepstep.worker.tensors import serialization
 
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"

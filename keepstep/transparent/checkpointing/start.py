@@ -34,7 +34,7 @@ from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.transparent.sandbox.inputs.record import InputRecord
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.worker.session import spare_start
+from keepstep.worker.session.startup import spare_start
 
 _MAX_REASON_CHARS = 1500
 _MAX_PROGRESS_BYTES = 1 << 20

@@ -41,8 +41,8 @@ from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
-from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.startup.group_setup import group_setup
 
 USES_STORE = Problem(
     "the default store",

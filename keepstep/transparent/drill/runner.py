@@ -45,7 +45,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.process.storage_errors import storage_error
-from keepstep.worker.session.joining import configure_nccl
+from keepstep.worker.session.startup.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
 
 MAX_LOGGED = 200

@@ -28,8 +28,8 @@ from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_m
 from keepstep.wire.chunks import Chunk
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.mirror.transport.client import MirrorError
+from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.session.session import Session
-from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.transfer import StateServer, TransferManifest
 
 # A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.

@@ -37,6 +37,6 @@ def latest() -> Takeover | None:
 def report_unrepeatable(reason: str) -> None:
     """Call before a request whose answer may differ each time. If it may be a repeat, the incident is unverified."""
     if _latest is not None and _latest.step == _latest.session.machine.step_count:
-        from keepstep.worker.session.recovery_steps import report_assumed  # imports torch
+        from keepstep.worker.session.recovery.recovery_steps import report_assumed  # imports torch
 
         report_assumed(_latest.session, (), reason)

@@ -24,7 +24,7 @@ from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process import input_recorder
 from keepstep.worker.process.heap import tracked_objects
-from keepstep.worker.session.recovery_steps import report_inexact
+from keepstep.worker.session.recovery.recovery_steps import report_inexact
 from keepstep.worker.session.session import Session
 
 MAX_FORGIVEN_REMOVALS = 100

@@ -25,8 +25,8 @@ from keepstep.worker.mirror.gradients import create_hook_tables
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.transport.client import MirrorError
-from keepstep.worker.session.mirror_assignment import MirrorAssignment
-from keepstep.worker.session.mirror_lookup import MirrorLookup
+from keepstep.worker.session.recovery.mirror_assignment import MirrorAssignment
+from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
 from keepstep.worker.session.session import Session
 
 ARGUMENTS = "optimizer.step() is called with a closure and further arguments, which a replacement could not pass again"

@@ -22,9 +22,9 @@ from keepstep.transparent.tensors import TensorState
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.fetch import retry_lookup
-from keepstep.worker.session.mirror_lookup import MirrorLookup
-from keepstep.worker.session.recovery_steps import TransferResult, report_assumed
+from keepstep.worker.session.recovery.fetch import retry_lookup
+from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
+from keepstep.worker.session.recovery.recovery_steps import TransferResult, report_assumed
 from keepstep.worker.session.session import Session
 
 STASHED_TENSORS = "parameters and optimizer state, where a custom kernel writes to them between two updates"

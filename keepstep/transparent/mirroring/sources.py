@@ -18,7 +18,7 @@ from keepstep.worker.mirror.rebuild import Rebuilt, reachable, rebuild
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
-from keepstep.worker.session.recovery_steps import TransferResult
+from keepstep.worker.session.recovery.recovery_steps import TransferResult
 from keepstep.worker.session.session import Session
 
 

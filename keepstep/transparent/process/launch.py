@@ -11,7 +11,8 @@ from dataclasses import dataclass, replace
 from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.transparent.process import script_environment
 from keepstep.worker.process import mode, output
-from keepstep.worker.session import rank_environment, spare_start
+from keepstep.worker.session import rank_environment
+from keepstep.worker.session.startup import spare_start
 
 
 @dataclass(frozen=True, slots=True)

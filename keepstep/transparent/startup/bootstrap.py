@@ -26,7 +26,8 @@ from keepstep.transparent.process import launch
 from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.startup import spare
 from keepstep.worker.process import input_recorder, script_runner
-from keepstep.worker.session import rank_environment, spare_start
+from keepstep.worker.session import rank_environment
+from keepstep.worker.session.startup import spare_start
 
 _MAX_SHEBANG_BYTES = 256
 

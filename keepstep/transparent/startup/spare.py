@@ -30,7 +30,8 @@ from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire import background
 from keepstep.worker.process import local_rank
-from keepstep.worker.session import rank_environment, spare_start
+from keepstep.worker.session import rank_environment
+from keepstep.worker.session.startup import spare_start
 
 # A file in the node's segment directory: this job's script cannot be run up to where it needs its rank.
 _WAIT_AT_START = "spares-wait-at-start"

@@ -19,7 +19,7 @@ from keepstep.transparent.external import takeovers
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import priority
-from keepstep.worker.session.recovery_steps import all_sources_ready
+from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
 
 
 class TransparentMigrationSource:

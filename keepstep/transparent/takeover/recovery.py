@@ -39,10 +39,10 @@ from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.survivors import SurvivorExchange
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.session import device_transfer
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
-from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
+from keepstep.worker.session.recovery import device_transfer
+from keepstep.worker.session.recovery.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s
 

@@ -30,8 +30,8 @@ from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
-from keepstep.worker.session.recovery_steps import report_inexact, report_received
+from keepstep.worker.session.recovery.fetch import fetch_newest_record, fetch_record, retry_lookup
+from keepstep.worker.session.recovery.recovery_steps import report_inexact, report_received
 
 MAX_LISTED = 3
 

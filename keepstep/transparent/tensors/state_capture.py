@@ -21,7 +21,7 @@ from keepstep.transparent.tensors.serving import interception
 from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.storages import embedding_tables, pages
-from keepstep.worker.session.recovery_steps import report_inexact
+from keepstep.worker.session.recovery.recovery_steps import report_inexact
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session

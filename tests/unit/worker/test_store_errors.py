@@ -8,7 +8,7 @@ import pytest
 
 from keepstep.transparent.commit import CaptureBackoff
 from keepstep.worker.groups.store import AgentStore
-from keepstep.worker.session.recovery_steps import all_sources_ready
+from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
 
 EXCHANGES = {
     "migration": lambda session: all_sources_ready(session, Mock(donors={1: 1, 2: 2}), 5),

@@ -21,7 +21,7 @@ from keepstep.transparent.tensors.serving.source import (
 )
 from keepstep.transparent.tensors.storages import memory
 from keepstep.wire.tls import TlsFiles
-from keepstep.worker.session import device_transfer
+from keepstep.worker.session.recovery import device_transfer
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.buffers import host_memory

@@ -22,8 +22,8 @@ from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.tensors.serving.served_state import ServedState, ServedTensors
 from keepstep.transparent.tensors.storages import memory
-from keepstep.worker.session import device_transfer
-from keepstep.worker.session.state_server import start_state_server
+from keepstep.worker.session.recovery import device_transfer
+from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.tensors import serialization
 from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
 from keepstep.worker.transfer.pinned import Buffer, tolerate_graph_capture

@@ -18,7 +18,7 @@ from keepstep.inputs.host_memory import HostMemory
 from tests.support.waiting import wait_until_async
 
 WAIT_S = 60.0
-WAITS = "from keepstep.worker.session.spare_start import _await_identity; print('early'); print(_await_identity().worker)"
+WAITS = "from keepstep.worker.session.startup.spare_start import _await_identity; print('early'); print(_await_identity().worker)"
 SLEEPS = "import time; print('early', flush=True); time.sleep(60)"
 
 

@@ -27,8 +27,8 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import UsageError
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.store import StoreAborted
-from keepstep.worker.session import recovery_steps
 from keepstep.worker.session.progress import LoopProgress
+from keepstep.worker.session.recovery import recovery_steps
 from keepstep.worker.session.session import Session
 
 OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))

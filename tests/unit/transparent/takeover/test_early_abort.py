@@ -12,7 +12,7 @@ import pytest
 from keepstep import gpu_waits
 from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.transparent.takeover import early_abort
-from keepstep.worker.session import stall_watch
+from keepstep.worker.session.watchers import stall_watch
 from tests.support.waiting import wait_until
 
 OLD = SimpleNamespace(number=0, ranks=(0, 1, 2))

@@ -32,7 +32,7 @@ from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
-from keepstep.worker.session.fetch import download
+from keepstep.worker.session.recovery.fetch import download
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until
 from tests.unit.agent.peers import cluster

@@ -14,7 +14,7 @@ from keepstep.transparent.tensors import NoReplica
 from keepstep.transparent.tensors.serving import interception, retention
 from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.process.heap import freeze_inherited
-from keepstep.worker.session import spare_check
+from keepstep.worker.session.startup import spare_check
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers
 

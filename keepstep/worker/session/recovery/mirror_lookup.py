@@ -11,7 +11,7 @@ from keepstep.worker.mirror.rebuild import RebuildError, Rebuilt, reachable, reb
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.transport.client import MirrorReader
-from keepstep.worker.session.mirror_assignment import MirrorAssignment
+from keepstep.worker.session.recovery.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.session import Session
 
 

@@ -9,7 +9,7 @@ import torch
 
 from keepstep.core.events import SpareChecked
 from keepstep.core.faults import CheckFault
-from keepstep.worker.session import spare_check
+from keepstep.worker.session.startup import spare_check
 
 
 def test_healthy_device_passes_and_reports_free_memory() -> None:

@@ -23,15 +23,15 @@ from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
-from keepstep.worker.session.group_setup import group_setup
 from keepstep.worker.session.lent_communicators import lend_communicator
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import enter_init
-from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
+from keepstep.worker.session.recovery.recovery_steps import open_fabric, rendezvous
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import ExitHooks
-from keepstep.worker.session.spare_check import SpareCheck
-from keepstep.worker.session.stall_watch import StallWatch
+from keepstep.worker.session.startup.group_setup import group_setup
+from keepstep.worker.session.startup.spare_check import SpareCheck
+from keepstep.worker.session.watchers.stall_watch import StallWatch
 
 
 def start_session(

@@ -30,10 +30,10 @@ from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session import timeouts
-from keepstep.worker.session.nccl_monitor import monitored_fabric
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
+from keepstep.worker.session.watchers.nccl_monitor import monitored_fabric
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
