@@ -2,7 +2,7 @@
 
 import pytest
 
-from keepstep.core.job import decisions, snapshot
+from keepstep.core.job import decisions, status
 from keepstep.core.job.failures import node_failure
 from keepstep.core.scheduling import replenishment
 from keepstep.sim.invariants import Violation
@@ -38,7 +38,7 @@ def takes_steps_as_signs_of_life(state, node, now_s):
         (decisions, "_stop_drained_spares", lambda state: None, "spares back"),
         (replenishment, "HEALTHY_NODE_WAIT_S", float("inf"), "spares back"),
         (Slurm, "set_excluded_nodes", lambda *_: None, "spares back"),
-        (snapshot, "UNAVAILABLE", "warm", "counts spare"),
+        (status, "UNAVAILABLE", "warm", "counts spare"),
     ],
     ids=["dead spare node", "drained spare", "repaired node", "queued request", "status"],
 )

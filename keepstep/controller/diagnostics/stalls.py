@@ -33,8 +33,8 @@ from keepstep.core.events import (
     RanksStalled,
     ScriptFailed,
 )
+from keepstep.core.job.ending.step_mismatch import diagnose_deadlock
 from keepstep.core.job.protection.protection_status import NO_COPY
-from keepstep.core.job.step_mismatch import diagnose_deadlock
 from keepstep.core.state.incident import STALL
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.timeouts import RULES

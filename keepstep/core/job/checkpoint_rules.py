@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core import events
-from keepstep.core.job import early_exit, resizing, resuming
+from keepstep.core.job import resizing, resuming
 from keepstep.core.job.checkpointing import (
     directory,
     last_save,
@@ -17,6 +17,7 @@ from keepstep.core.job.checkpointing import (
     signals,
 )
 from keepstep.core.job.checkpointing.interval import interval_s
+from keepstep.core.job.ending import early_exit
 from keepstep.core.job.startup import discard_ranks
 from keepstep.core.state.checkpoints import EarlyExit, ResumeChoice
 from keepstep.core.state.job_state import JobState

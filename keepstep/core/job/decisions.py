@@ -12,9 +12,11 @@ from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, star
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
+from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
 from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
-from keepstep.core.job.fallback import has_progress, train_unprotected
+from keepstep.core.job.launch.fallback import has_progress, train_unprotected
+from keepstep.core.job.launch.sizes import smaller_size
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors
@@ -37,7 +39,7 @@ from keepstep.core.job.protection.self_checks import (
 )
 from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
 from keepstep.core.job.resizing import advance_resize, resize_deadlines, shrink_if_due
-from keepstep.core.job.restoring import is_warming_up, successors_in_place
+from keepstep.core.job.restarts_in_place import is_warming_up, successors_in_place
 from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
 from keepstep.core.job.retries.exceptions import advance_retries
 from keepstep.core.job.retries.nan import why_nan_retry_is_unavailable
@@ -54,8 +56,6 @@ from keepstep.core.job.scheduling.migration import advance_migrations, migration
 from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
-from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
-from keepstep.core.job.sizes import smaller_size
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.job.waiting import wait_for, waiting_deadlines
 from keepstep.core.ranks import changed_ranks

@@ -82,6 +82,7 @@ from keepstep.core.job.checkpointing.last_save import stop_requested
 from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
 from keepstep.core.job.decisions import advance, next_deadline_s
 from keepstep.core.job.divergence import handle_replica_event
+from keepstep.core.job.ending.shutdown import begin_finish, script_ended, script_failed, usage_rejected
 from keepstep.core.job.failures.agents import agent_joined, expire_absent_nodes, node_lost
 from keepstep.core.job.failures.node_failure import (
     agent_disconnected,
@@ -94,7 +95,9 @@ from keepstep.core.job.failures.node_failure import (
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
 from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
 from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
-from keepstep.core.job.fallback import protection_unavailable
+from keepstep.core.job.launch.fallback import protection_unavailable
+from keepstep.core.job.launch.sizes import prior_updates_counted
+from keepstep.core.job.ledger_replay import rebuild
 from keepstep.core.job.modes import mode_chosen
 from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
@@ -123,8 +126,7 @@ from keepstep.core.job.protection.verification import (
     long_segments_timed,
 )
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
-from keepstep.core.job.restore import rebuild
-from keepstep.core.job.restoring import awaits_replacement, restore_failed
+from keepstep.core.job.restarts_in_place import awaits_replacement, restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.nan import step_rejected
@@ -144,9 +146,7 @@ from keepstep.core.job.scheduling.spare_checks import (
     spare_checked,
     state_size_learned,
 )
-from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
-from keepstep.core.job.sizes import prior_updates_counted
-from keepstep.core.job.snapshot import snapshot
+from keepstep.core.job.status import snapshot
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
@@ -343,7 +343,7 @@ class JobMachine:
         return next_deadline_s(self.state, now_s)
 
     def snapshot(self, most: int | None = None) -> dict[str, Any]:
-        """Return the job's status as JSON data. For `most`, see `keepstep.core.job.snapshot`."""
+        """Return the job's status as JSON data. For `most`, see `keepstep.core.job.status`."""
         return snapshot(self.state, most)
 
     def rejection_reason(self, event: Request) -> str | None:

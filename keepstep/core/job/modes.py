@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.core.events import ModeChosen
-from keepstep.core.job.fallback import restart_unprotected
+from keepstep.core.job.launch.fallback import restart_unprotected
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_USAGE

@@ -11,7 +11,7 @@ from keepstep.core.events import CheckpointStarted
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.last_save import save_to_shrink
 from keepstep.core.job.checkpointing.saving import request_save, why_cannot_save
-from keepstep.core.job.sizes import (
+from keepstep.core.job.launch.sizes import (
     describe_size,
     has_waited_for_nodes,
     largest_size,

@@ -20,8 +20,8 @@ from keepstep.core.job.checkpointing.own_checkpoints import (
     steps_kept,
 )
 from keepstep.core.job.checkpointing.saving import is_committing
+from keepstep.core.job.launch.sizes import not_bit_identical
 from keepstep.core.job.modes import set_mode
-from keepstep.core.job.sizes import not_bit_identical
 from keepstep.core.state.checkpoints import ResumeChoice, Search
 from keepstep.core.state.incident import CHECKPOINT, RESIZE
 from keepstep.core.state.job_state import JobState

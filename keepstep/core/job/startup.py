@@ -8,13 +8,21 @@ from itertools import islice
 from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.checkpointing.own_checkpoints import own_saves_since
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
-from keepstep.core.job.first_start import (
+from keepstep.core.job.launch.first_start import (
     assign_ranks,
     before_init,
     in_rank_order,
     init_call,
     runs_unprotected,
     supervise,
+)
+from keepstep.core.job.launch.sizes import (
+    describe_size,
+    has_waited_for_nodes,
+    largest_size,
+    record_resize,
+    smaller_size,
+    usable_nodes,
 )
 from keepstep.core.job.protection.placement import store_node
 from keepstep.core.job.protection.restart_budget import may_restart_all, needs_explicit_limit
@@ -26,14 +34,6 @@ from keepstep.core.job.resuming import (
 )
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.job.scheduling.node_groups import waits_for_exits
-from keepstep.core.job.sizes import (
-    describe_size,
-    has_waited_for_nodes,
-    largest_size,
-    record_resize,
-    smaller_size,
-    usable_nodes,
-)
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.incident import RESIZE

@@ -1,4 +1,4 @@
-"""How a job was started, and its mode. The rules that use it are in `keepstep.core.job.first_start`."""
+"""How a job was started, and its mode. The rules that use it are in `keepstep.core.job.launch.first_start`."""
 
 from __future__ import annotations
 

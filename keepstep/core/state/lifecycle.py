@@ -133,7 +133,7 @@ class Lifecycle:
 
 @dataclass(slots=True, kw_only=True)
 class FinishState:
-    """The state of `keepstep.core.job.shutdown` after the last step.
+    """The state of `keepstep.core.job.ending.shutdown` after the last step.
 
     Attributes:
         final_step: The total number of steps, or 0 while it is unknown.

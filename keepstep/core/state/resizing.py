@@ -1,4 +1,4 @@
-"""State of a job with a range of nodes. The rules are in `keepstep.core.job.sizes` and `keepstep.core.job.resizing`."""
+"""State of a job with a range of nodes. The rules are in `keepstep.core.job.launch.sizes` and `keepstep.core.job.resizing`."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from keepstep.core.job.checkpointing.saving import (
 )
 from keepstep.core.job.protection.copies import has_state
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
-from keepstep.core.job.restoring import can_restore, is_warming_up
+from keepstep.core.job.restarts_in_place import can_restore, is_warming_up
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
 from keepstep.core.state.job_state import JobState

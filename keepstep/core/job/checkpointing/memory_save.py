@@ -14,7 +14,7 @@ from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, 
 from keepstep.core.job.checkpointing.saving import abandon, fail, open_save, saved_outcome, unsaved_outcome
 from keepstep.core.job.protection.copies import agents_hold_all_ranks
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.job.restoring import is_warming_up
+from keepstep.core.job.restarts_in_place import is_warming_up
 from keepstep.core.state.checkpoints import LastSave, MemorySave
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import AgentConnectionState

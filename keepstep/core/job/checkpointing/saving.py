@@ -8,7 +8,7 @@ from keepstep.core.actions import CommitCheckpoint, DiscardCheckpoint, SaveCheck
 from keepstep.core.events import CheckpointCommitted, CheckpointStarted, CheckpointWritten
 from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
 from keepstep.core.job.checkpointing.interval import interval_s, retry_s
-from keepstep.core.job.first_start import runs_unprotected
+from keepstep.core.job.launch.first_start import runs_unprotected
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails, why_no_mode
 from keepstep.core.origin import resume_clause
 from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest

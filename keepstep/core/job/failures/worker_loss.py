@@ -11,11 +11,11 @@ import signal
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.checkpointing.last_save import save_first
-from keepstep.core.job.first_start import before_init, runs_unprotected
+from keepstep.core.job.launch.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.job.protection.copies import has_state, survives_without_workers
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.job.restoring import (
+from keepstep.core.job.restarts_in_place import (
     exited_to_restart,
     is_warming_up,
     replacement_warmup_failed,

@@ -18,7 +18,7 @@ from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 from keepstep.core.text import counted
 
-STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.fallback`
+STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.launch.fallback`
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat

@@ -5,7 +5,7 @@ The steps are: reconnect, restart the reporting worker in place, restart the oth
 
 from __future__ import annotations
 
-from keepstep.core.job.restoring import can_restore, kill_to_restart
+from keepstep.core.job.restarts_in_place import can_restore, kill_to_restart
 from keepstep.core.state.job_state import JobState
 
 # A generation that fails sooner has met an error, such as a store that is restarting. Another attempt is cheap then.

@@ -14,10 +14,11 @@ from collections.abc import Sequence
 from keepstep.core.actions import RefuseRetry
 from keepstep.core.events import ExceptionRaised, RestoreFailed, ScriptFailed
 from keepstep.core.job.checkpointing.last_save import save_before_ending
+from keepstep.core.job.ending.shutdown import script_failed
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.job.restoring import (
+from keepstep.core.job.restarts_in_place import (
     can_replace,
     can_restore,
     is_warming_up,
@@ -25,7 +26,6 @@ from keepstep.core.job.restoring import (
     restore_failed,
 )
 from keepstep.core.job.retries.storage import restart_after_outage, retry_replacement
-from keepstep.core.job.shutdown import script_failed
 from keepstep.core.state.incident import EXCEPTION, MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import PendingExit

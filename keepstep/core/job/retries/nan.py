@@ -15,7 +15,7 @@ from keepstep.core.events import StepRejected
 from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.job.restoring import kill_to_restart
+from keepstep.core.job.restarts_in_place import kill_to_restart
 from keepstep.core.job.retries.exceptions import charge_retry, why_retries_are_used_up
 from keepstep.core.job.scheduling.migration import force_switch, retire_donors
 from keepstep.core.state.attempts import NanReports

@@ -14,7 +14,7 @@ from keepstep.core.events import FailureReported, RanksStalled
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import failure_reported
 from keepstep.core.job.protection.copies import has_state
-from keepstep.core.job.restoring import can_replace, can_restore, kill_to_restart
+from keepstep.core.job.restarts_in_place import can_replace, can_restore, kill_to_restart
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.state.incident import STALL
 from keepstep.core.state.job_state import JobState

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from keepstep.core.events import ExceptionRaised, StorageFailed
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.protection.copies import has_state
-from keepstep.core.job.restoring import assign_successor, reserve_own_slot
+from keepstep.core.job.restarts_in_place import assign_successor, reserve_own_slot
 from keepstep.core.job.startup import discard_ranks, restart_all_ranks
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.attempts import StorageOutage

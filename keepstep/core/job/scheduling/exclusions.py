@@ -7,8 +7,8 @@ job's evidence must not disturb a healthy one. `JobState.exclude` adds this job'
 from __future__ import annotations
 
 from keepstep.core.events import DrainRequested, ExclusionsChanged
+from keepstep.core.job.launch.sizes import lacks_slots
 from keepstep.core.job.scheduling.migration import drain_requested, end_drain
-from keepstep.core.job.sizes import lacks_slots
 from keepstep.core.state.exclusions import EXCLUSION
 from keepstep.core.state.job_state import JobState
 

@@ -1,4 +1,4 @@
-"""The guard around Keepstep's setup of a process group, in either mode. See `keepstep.core.job.fallback`."""
+"""The guard around Keepstep's setup of a process group, in either mode. See `keepstep.core.job.launch.fallback`."""
 
 from __future__ import annotations
 

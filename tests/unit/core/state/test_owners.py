@@ -11,10 +11,10 @@ from keepstep.core.state.job_state import JobState
 PACKAGE = Path(__file__).resolve().parents[4] / "keepstep"
 
 # The modules and packages of `keepstep.core.job` that make up the larger features.
-STARTUP = ("startup", "first_start", "modes", "fallback")
-RECOVERY = ("decisions", "progress", "restoring", "failures/worker_loss", "retries")
+STARTUP = ("startup", "launch/first_start", "modes", "launch/fallback")
+RECOVERY = ("decisions", "progress", "restarts_in_place", "failures/worker_loss", "retries")
 NODES = ("failures/agents", "failures/node_failure", "failures/partition")
-CHECKPOINTS = ("checkpointing", "checkpoint_rules", "resuming", "early_exit")
+CHECKPOINTS = ("checkpointing", "checkpoint_rules", "resuming", "ending/early_exit")
 ONLY_METHODS = ()
 
 OWNERS = {
@@ -36,7 +36,7 @@ OWNERS = {
     "outage": ("retries/storage",),
     "observed": ("observe_mode",),
     "waiting": ("waiting",),
-    "finish": ("shutdown",),
+    "finish": ("ending/shutdown",),
     "nodes": NODES,
     "node_health": NODES,
     "peer_directory": NODES,
@@ -53,12 +53,12 @@ OWNERS = {
     "node_groups": ("scheduling/node_groups",),
     "fill": ("scheduling/backfill",),
     "preemptions": ("scheduling/preemption",),
-    "resize": ("resizing", "sizes"),
+    "resize": ("resizing", "launch/sizes"),
     "_cache": ONLY_METHODS,
 }
 # Every feature queues actions, and adds what it learns to the open incident and to the record of a worker.
 SHARED = {"actions", "incident", "members.workers"}
-LEDGER_REPLAY = "core/job/restore"  # fills all parts, before any feature runs
+LEDGER_REPLAY = "core/job/ledger_replay"  # fills all parts, before any feature runs
 
 CONTAINER_WRITES = {
     *("add", "append", "extend", "insert", "setdefault", "update", "sort"),

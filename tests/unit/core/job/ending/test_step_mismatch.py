@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.core.detection.desync import CallView, RankView
-from keepstep.core.job.step_mismatch import diagnose_deadlock
+from keepstep.core.job.ending.step_mismatch import diagnose_deadlock
 from tests.unit.core.detection.test_desync import group, rank
 
 LEFT = rank(1, group("g", 1), phase="GATE", loop_exit_step=9)

@@ -8,17 +8,17 @@ from dataclasses import dataclass, replace
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.checkpointing.saving import is_committing
-from keepstep.core.job.early_exit import end_or_check_again
+from keepstep.core.job.ending.early_exit import end_or_check_again
+from keepstep.core.job.ending.step_mismatch import diagnose_truncation
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.restart_budget import may_restart_all
 from keepstep.core.job.protection.self_checks import count_lost_steps, protection
-from keepstep.core.job.restoring import is_warming_up
+from keepstep.core.job.restarts_in_place import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks, try_another_size
-from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.state.incident import MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState

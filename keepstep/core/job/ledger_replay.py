@@ -12,7 +12,7 @@ from typing import Any
 from keepstep.core.actions import EndJob, Persist
 from keepstep.core.job.checkpoint_rules import restore_checkpoint_note
 from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_decision
-from keepstep.core.job.fallback import forget_protected_start
+from keepstep.core.job.launch.fallback import forget_protected_start
 from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
