@@ -10,7 +10,7 @@ from keepstep.cli.declaration import Option
 from keepstep.errors import UsageError
 
 if TYPE_CHECKING:
-    from keepstep.sim.trace_options import TraceOptions
+    from keepstep.sim.traces.trace_options import TraceOptions
 
 MAX_DURATION_DAYS = 10_000_000
 
@@ -91,8 +91,8 @@ class TraceFlags:
     def parse(self, node_gpus: int) -> TraceOptions:
         """Validate the options as typed. Raises UsageError."""
         from keepstep.inputs.times import ORDERS
-        from keepstep.sim.trace_columns import FIELDS, OWN_NAMES, unit_of
-        from keepstep.sim.trace_options import KINDS, TraceOptions
+        from keepstep.sim.traces.trace_columns import FIELDS, OWN_NAMES, unit_of
+        from keepstep.sim.traces.trace_options import KINDS, TraceOptions
 
         fields = {name: of for of, name in OWN_NAMES.items()}
         columns = {}

@@ -9,10 +9,10 @@ import sys
 import time
 
 from keepstep.errors import InvariantError
+from keepstep.sim.cluster.run import run_seed, sweep
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
 from keepstep.sim.rates import DAY_S
-from keepstep.sim.run import run_seed, sweep
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -22,7 +22,7 @@ from keepstep.core.events import FingerprintTaken, RecoveryPlanned
 from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.sim.fleet import SETTLE_S, FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
-from keepstep.sim.trace import TraceFailure
+from keepstep.sim.traces.trace import TraceFailure
 
 HOUR_S = 3600.0
 WITHIN_S = 60.0  # maximum time from a failure to the opening of its incident

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from keepstep.sim.cluster import Cluster
-from keepstep.sim.scenario import Cue, Scenario
+from keepstep.sim.cluster.cluster import Cluster
+from keepstep.sim.cluster.scenario import Cue, Scenario
 
 FOLDER = Path(__file__).resolve().parent
 DDP3 = ("a", "a", "a")

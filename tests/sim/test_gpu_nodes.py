@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from keepstep.core.job.machine import JobMachine
-from keepstep.sim.cluster import Cluster
-from keepstep.sim.scenario import GPUS_PER_NODE, Scenario, generate_gpu_scenario
+from keepstep.sim.cluster.cluster import Cluster
+from keepstep.sim.cluster.scenario import GPUS_PER_NODE, Scenario, generate_gpu_scenario
 
 pytestmark = pytest.mark.slow
 

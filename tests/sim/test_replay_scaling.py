@@ -14,7 +14,7 @@ from keepstep.sim import replay as replay_module
 from keepstep.sim.event_queue import EventQueue
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.replay import replay
-from keepstep.sim.trace import TraceFailure
+from keepstep.sim.traces.trace import TraceFailure
 from tests.support.work import LineCounter, lines_run
 
 pytestmark = pytest.mark.slow

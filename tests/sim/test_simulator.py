@@ -19,10 +19,10 @@ from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.migrations import MigrationStage
 from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
-from keepstep.sim.cluster import Cluster
+from keepstep.sim.cluster.cluster import Cluster
+from keepstep.sim.cluster.run import run_seed
+from keepstep.sim.cluster.scenario import FAULT_KINDS, NODE_KINDS, Scenario, ScenarioFault, generate_scenario
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
-from keepstep.sim.run import run_seed
-from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, Scenario, ScenarioFault, generate_scenario
 
 SEEDS, PARTS = 10_000, 3  # one part per `make test-slow` process; together they take under a minute
 MUTANT_SEEDS = 2_000

@@ -40,7 +40,7 @@ def simulate(
     from keepstep.errors import UsageError
     from keepstep.sim.fleet import FleetConfig
     from keepstep.sim.replay import replay
-    from keepstep.sim.trace import read
+    from keepstep.sim.traces.trace import read
 
     month = FleetConfig(
         ranks=gpus,

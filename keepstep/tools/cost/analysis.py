@@ -13,7 +13,7 @@ from keepstep.tools.cost.simulation import Deviations, simulate
 from keepstep.tools.cost.strategies import Strategy, in_place, migration, strategies
 
 if TYPE_CHECKING:
-    from keepstep.sim.trace import Trace
+    from keepstep.sim.traces.trace import Trace
 
 MAX_SPARES = 1_000
 QUOTED = (0.5, 0.3)  # the shares of theoretical performance that vendors quote for clusters

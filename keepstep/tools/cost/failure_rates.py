@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.quantities import duration_s
-from keepstep.sim.trace import Trace, read
-from keepstep.sim.trace_options import TraceOptions
+from keepstep.sim.traces.trace import Trace, read
+from keepstep.sim.traces.trace_options import TraceOptions
 from keepstep.tools.cost.inputs import DAY_H
 
 if TYPE_CHECKING:

@@ -78,7 +78,7 @@ class GpuJobPlan:
 def draw(seed: int, number: int, rounds: int) -> GpuJobPlan:
     """Return job `number` of a seed. Nine consecutive jobs cover every script and parallelism."""
     choice = random.Random(f"{seed}/{number}")
-    with (ROOT / "keepstep/sim/llama3.csv").open() as trace:
+    with (ROOT / "keepstep/sim/traces/llama3.csv").open() as trace:
         causes = [row["cause"] for row in csv.DictReader(trace)]
     faults = tuple(
         GpuFault(

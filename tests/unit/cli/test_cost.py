@@ -20,7 +20,7 @@ from matplotlib import pyplot
 from keepstep.cli.main import run
 from keepstep.core.accounting import classify
 from keepstep.ledger.store import Ledger
-from keepstep.sim.trace import SAMPLE_FILE, load, sample
+from keepstep.sim.traces.trace import SAMPLE_FILE, load, sample
 from keepstep.tools.cost.analysis import count, goodput, money
 from keepstep.tools.cost.formulas import erlang_b
 from keepstep.tools.cost.inputs import Inputs

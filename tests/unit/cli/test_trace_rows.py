@@ -9,8 +9,8 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.errors import UsageError
 from keepstep.inputs import tables
-from keepstep.sim.trace import read
-from keepstep.sim.trace_options import TraceOptions
+from keepstep.sim.traces.trace import read
+from keepstep.sim.traces.trace_options import TraceOptions
 
 JOBS = """JobID|State|Start|End|NodeList
 7|NODE_FAIL|2025-03-01T00:00:00|2025-03-06T08:00:00|gpu[01-32]

@@ -14,8 +14,8 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.client.views import progress_bar
 from keepstep.inputs import tables
-from keepstep.sim.trace import Trace, TraceFailure, read
-from keepstep.sim.trace_options import TraceOptions
+from keepstep.sim.traces.trace import Trace, TraceFailure, read
+from keepstep.sim.traces.trace_options import TraceOptions
 
 Capture = pytest.CaptureFixture[str]
 COST = ("cost", "--gpus", "2048", "--failures", "100")

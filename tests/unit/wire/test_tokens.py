@@ -188,7 +188,7 @@ def test_compare_digest_alone_decides_each_token_check(
 def test_no_secret_is_compared_with_equality_operators() -> None:
     """`==` stops at the first difference, which leaks how much of a guess was right."""
     package = Path(keepstep.__file__).parent
-    for path in set(package.rglob("*.py")) - set((package / "sim").iterdir()):
+    for path in set(package.rglob("*.py")) - set((package / "sim").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Compare) and isinstance(node.ops[0], (ast.Eq, ast.NotEq)):
                 names = {

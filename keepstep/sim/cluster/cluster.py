@@ -47,17 +47,17 @@ from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Generation
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.exit_codes import EXIT_CHECK_FAILED
-from keepstep.sim import api
-from keepstep.sim.backfill import BackfillJobs
-from keepstep.sim.collectives import Communicator
+from keepstep.sim.cluster import api
+from keepstep.sim.cluster.backfill import BackfillJobs
+from keepstep.sim.cluster.collectives import Communicator
+from keepstep.sim.cluster.faults import inject_fault, on_cue
+from keepstep.sim.cluster.migration import handle_migration_action, schedule_migrations
+from keepstep.sim.cluster.mirrors import MirrorStores
+from keepstep.sim.cluster.nodes import Reachability, answer_probe, joined, published_step, resend_reports
+from keepstep.sim.cluster.scenario import GPUS_PER_NODE, Scenario
+from keepstep.sim.cluster.virtual_worker import VirtualWorker
 from keepstep.sim.event_queue import DelayedChannel, EventQueue
-from keepstep.sim.faults import inject_fault, on_cue
 from keepstep.sim.invariants import Invariants, Violation
-from keepstep.sim.migration import handle_migration_action, schedule_migrations
-from keepstep.sim.mirrors import MirrorStores
-from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_reports
-from keepstep.sim.scenario import GPUS_PER_NODE, Scenario
-from keepstep.sim.virtual_worker import VirtualWorker
 
 LIVENESS_TIMEOUT_S = 3000.0
 MAX_EVENTS = 30_000

@@ -19,7 +19,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.sim import api
+from keepstep.sim.cluster import api
 from keepstep.sim.event_queue import DelayedChannel
 
 HEARTBEAT_TIMEOUT_S = 1.0

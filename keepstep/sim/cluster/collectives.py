@@ -9,7 +9,7 @@ from __future__ import annotations
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import compute_plan
-from keepstep.sim import api
+from keepstep.sim.cluster import api
 from keepstep.sim.invariants import Violation
 
 FAILURE_SEEN = 0.9  # otherwise a member sees nothing and blocks until it is interrupted

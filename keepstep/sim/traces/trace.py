@@ -18,9 +18,9 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import InputTable, is_missing, listed, read_table, with_nested
 from keepstep.sim.rates import CAUSES
-from keepstep.sim.slurm_history import SlurmHistory, outcome_places
-from keepstep.sim.slurm_tables import repaired_rows, working_command
-from keepstep.sim.trace_columns import (
+from keepstep.sim.traces.slurm_history import SlurmHistory, outcome_places
+from keepstep.sim.traces.slurm_tables import repaired_rows, working_command
+from keepstep.sim.traces.trace_columns import (
     NESTED_CAUSE,
     Columns,
     describe_columns,
@@ -29,10 +29,10 @@ from keepstep.sim.trace_columns import (
     match_columns,
     with_units,
 )
-from keepstep.sim.trace_options import KINDS, TraceOptions, TraceRecord
-from keepstep.sim.trace_ranks import read_ranks
-from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, repair_times_h
-from keepstep.sim.trace_times import TimeReader
+from keepstep.sim.traces.trace_options import KINDS, TraceOptions, TraceRecord
+from keepstep.sim.traces.trace_ranks import read_ranks
+from keepstep.sim.traces.trace_rows import RowCategories, failures_among, is_end, repair_times_h
+from keepstep.sim.traces.trace_times import TimeReader
 
 SAMPLE = "llama3"
 SAMPLE_FILE = Path(__file__).with_name("llama3.csv")
@@ -278,7 +278,7 @@ def _hours(time_h: float) -> str:
 
 
 def sample(seed: int = 3) -> str:
-    """Generate the bundled sample: `python -c "from keepstep.sim.trace import sample; print(sample(),
+    """Generate the bundled sample: `python -c "from keepstep.sim.traces.trace import sample; print(sample(),
     end='')"`.
     """
     rng = Random(seed)

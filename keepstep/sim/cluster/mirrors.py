@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from keepstep.core.actions import Announce
 from keepstep.core.events import Event, MirrorChanged, StateDescribed
 from keepstep.core.types import Generation
-from keepstep.sim import api
+from keepstep.sim.cluster import api
 from keepstep.sim.invariants import Content
 
 DESCRIBE_STEP = 2

@@ -11,7 +11,7 @@ from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import InputTable, Row
-from keepstep.sim.trace_columns import SACCTMGR, Columns, key
+from keepstep.sim.traces.trace_columns import SACCTMGR, Columns, key
 
 SACCT_COMMAND = (
     "sacct --allusers --allocations --duplicates --parsable2 --starttime now-90days "

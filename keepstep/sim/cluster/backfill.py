@@ -12,7 +12,7 @@ from random import Random
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded
 from keepstep.core.types import Generation
-from keepstep.sim import api
+from keepstep.sim.cluster import api
 from keepstep.sim.event_queue import DelayedChannel
 from keepstep.sim.invariants import Violation
 

@@ -14,9 +14,9 @@ from pathlib import Path
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import InvariantError
-from keepstep.sim.cluster import Cluster
+from keepstep.sim.cluster.cluster import Cluster
+from keepstep.sim.cluster.scenario import generate_scenario
 from keepstep.sim.invariants import Violation
-from keepstep.sim.scenario import generate_scenario
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,11 +17,11 @@ from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import listed
-from keepstep.sim.slurm_tables import JOB_STEP
-from keepstep.sim.trace_columns import SACCT, Columns
-from keepstep.sim.trace_options import TraceOptions, TraceRecord
-from keepstep.sim.trace_ranks import host_lists
-from keepstep.sim.trace_times import TimeReader
+from keepstep.sim.traces.slurm_tables import JOB_STEP
+from keepstep.sim.traces.trace_columns import SACCT, Columns
+from keepstep.sim.traces.trace_options import TraceOptions, TraceRecord
+from keepstep.sim.traces.trace_ranks import host_lists
+from keepstep.sim.traces.trace_times import TimeReader
 
 _SAME_TIME_H = 1 / 60
 _MAX_UNCERTAIN_SHARE = 0.25  # of the period, above which its start gets a warning

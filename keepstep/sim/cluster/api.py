@@ -10,13 +10,13 @@ from keepstep.core.events import Event
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.events import WorkerMachineEvent
+from keepstep.sim.cluster.scenario import Scenario
 from keepstep.sim.event_queue import Callback, DelayedChannel, EventQueue
 from keepstep.sim.invariants import Content, Invariants, WorkerState
-from keepstep.sim.scenario import Scenario
 
 
 class ClusterApi(Protocol):
-    """Implemented by `keepstep.sim.cluster.Cluster`."""
+    """Implemented by `keepstep.sim.cluster.cluster.Cluster`."""
 
     scenario: Scenario
     event_queue: EventQueue
@@ -51,7 +51,7 @@ class ClusterApi(Protocol):
 
 
 class WorkerApi(WorkerState, Protocol):
-    """Implemented by `keepstep.sim.virtual_worker.VirtualWorker`."""
+    """Implemented by `keepstep.sim.cluster.virtual_worker.VirtualWorker`."""
 
     cluster: ClusterApi
     node: str
@@ -83,7 +83,7 @@ class WorkerApi(WorkerState, Protocol):
 
 
 class CommunicatorApi(Protocol):
-    """Implemented in `keepstep.sim.collectives`."""
+    """Implemented in `keepstep.sim.cluster.collectives`."""
 
     generation: Generation
     votes: dict[int, Vote]
@@ -103,7 +103,7 @@ class CommunicatorApi(Protocol):
 
 
 class ReachabilityApi(Protocol):
-    """Implemented in `keepstep.sim.nodes`."""
+    """Implemented in `keepstep.sim.cluster.nodes`."""
 
     cut: set[str]
 
@@ -115,14 +115,14 @@ class ReachabilityApi(Protocol):
 
 
 class BackfillJobsApi(Protocol):
-    """Implemented in `keepstep.sim.backfill`."""
+    """Implemented in `keepstep.sim.cluster.backfill`."""
 
     def known(self, node: str) -> dict[int, int]: ...
     def lose(self, node: str) -> None: ...
 
 
 class MirrorStoresApi(Protocol):
-    """Implemented in `keepstep.sim.mirrors`."""
+    """Implemented in `keepstep.sim.cluster.mirrors`."""
 
     def lose(self, node: str) -> None: ...
     def open(self, worker: WorkerApi, node: str, generation: Generation) -> set[Content] | None: ...
@@ -130,7 +130,7 @@ class MirrorStoresApi(Protocol):
 
 
 class MigrationSourceApi(Protocol):
-    """Implemented in `keepstep.sim.migration`."""
+    """Implemented in `keepstep.sim.cluster.migration`."""
 
     target: int | None
 
@@ -139,7 +139,7 @@ class MigrationSourceApi(Protocol):
 
 
 class MigrationTargetApi(Protocol):
-    """Implemented in `keepstep.sim.migration`."""
+    """Implemented in `keepstep.sim.cluster.migration`."""
 
     def begin(self, action: Prepare) -> None: ...
     def on_switch(self, source: WorkerApi, plan: Generation) -> None: ...

@@ -11,8 +11,8 @@ from keepstep.errors import UsageError
 from keepstep.inputs.hostlist import HostlistError, TooManyNamesError, expand
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count
-from keepstep.sim.trace_columns import Columns
-from keepstep.sim.trace_options import TraceOptions, TraceRecord
+from keepstep.sim.traces.trace_columns import Columns
+from keepstep.sim.traces.trace_options import TraceOptions, TraceRecord
 
 MAX_RANK = 10**12 - 1
 MAX_LISTED_NODES = 5_000_000  # in all different host lists together

@@ -20,7 +20,7 @@ from keepstep.core.events import (
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyStarted, Interrupted, PlanDue, StateAdopted
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.sim import api
+from keepstep.sim.cluster import api
 from keepstep.sim.invariants import Content
 
 # Phases in which parameters and optimizer state do not change.

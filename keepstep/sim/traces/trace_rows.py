@@ -10,8 +10,8 @@ from collections.abc import Collection, Sequence
 from keepstep.core.text import counted
 from keepstep.inputs.messages import quoted, shortened
 from keepstep.inputs.tables import is_missing, listed
-from keepstep.sim.trace_columns import Columns, key
-from keepstep.sim.trace_options import TraceRecord
+from keepstep.sim.traces.trace_columns import Columns, key
+from keepstep.sim.traces.trace_options import TraceRecord
 
 _MAX_CATEGORIES = 50  # a column with more values holds names or free text
 _SUBJECT = "(?:fault|failure|outage|incident|event|node|host|link|gpu|down|downtime)?"

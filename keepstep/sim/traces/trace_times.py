@@ -12,8 +12,8 @@ from keepstep.errors import UsageError
 from keepstep.inputs import times
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, duration_s, number
-from keepstep.sim.trace_columns import UNIT_NAMES, UNITS_S, Columns, key, unit_of
-from keepstep.sim.trace_options import TraceOptions, TraceRecord
+from keepstep.sim.traces.trace_columns import UNIT_NAMES, UNITS_S, Columns, key, unit_of
+from keepstep.sim.traces.trace_options import TraceOptions, TraceRecord
 
 MAX_HOURS = 1e10
 MAX_ASSUMED_REPAIR_H = 365 * 24

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from keepstep.core.events import SignalSeen, WorkerSuspected
-from keepstep.sim import api
-from keepstep.sim.nodes import lose_node, partition_node, published_step, restart_agent
-from keepstep.sim.scenario import Cue, ScenarioFault
+from keepstep.sim.cluster import api
+from keepstep.sim.cluster.nodes import lose_node, partition_node, published_step, restart_agent
+from keepstep.sim.cluster.scenario import Cue, ScenarioFault
 
 NODE_FAULTS = {"node": lose_node, "cut": partition_node, "agent": restart_agent}
 

@@ -48,12 +48,12 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.sim import api
+from keepstep.sim.cluster import api
+from keepstep.sim.cluster.migration import VirtualMigrationSource, VirtualMigrationTarget
+from keepstep.sim.cluster.mirrors import VirtualMirrorWriter
+from keepstep.sim.cluster.nodes import published_step
 from keepstep.sim.event_queue import DelayedChannel
 from keepstep.sim.invariants import Content
-from keepstep.sim.migration import VirtualMigrationSource, VirtualMigrationTarget
-from keepstep.sim.mirrors import VirtualMirrorWriter
-from keepstep.sim.nodes import published_step
 
 REPEAT_S = 5.0
 
