@@ -25,7 +25,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.source_rates import SOURCES, copy_target
 from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, STEP_TIMEOUT_S, SteppedJob, stepped_job
-from keepstep.wire import background
+from keepstep.wire.memory import background
 from tests.support.waiting import wait_until
 
 # Limits of one connection. EC2 has the higher one, at which several sources need two idle cores.

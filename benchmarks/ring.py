@@ -14,7 +14,7 @@ from statistics import median
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, start, table, write_results
-from keepstep.wire.flight_recorder import CODES, FlightRecorder, GroupRecorder
+from keepstep.wire.memory.flight_recorder import CODES, FlightRecorder, GroupRecorder
 
 CALLS = 20_000
 

@@ -35,7 +35,7 @@ from keepstep.cli.main import main as keepstep_main
 from keepstep.client import job as client
 from keepstep.core.state.nodes import SPARE_LABEL
 from keepstep.ledger.rundir import RunDirectory, write_private
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.mirror.transport import writer as mirror_writer
 from tests.support.certificates import Authority
 

@@ -35,8 +35,8 @@ from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec,
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.recovery import RecoveryThread
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.wire.messages import DumpStacks, Fetched, ReplayLogStored
-from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S, NcclRequest
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity

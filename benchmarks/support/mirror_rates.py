@@ -21,8 +21,8 @@ from torch import nn
 from benchmarks.support.common import ROOT, Options, start, table, write_results
 from benchmarks.workloads.mirror_agent import NODE, TOKEN
 from keepstep.core.types import Attempt, Lineage
-from keepstep.wire.dial import SocketCallback, dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.transport.dial import SocketCallback, dial
 from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.mirror import ShardMirror
 from keepstep.worker.mirror.shard.codec import CODEC

@@ -47,7 +47,6 @@ from keepstep.core.job.batching import merge_events
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.deltas import apply_change
-from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -56,6 +55,7 @@ from keepstep.wire.messages import (
     Answer,
     Ask,
 )
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 SETUP_STEPS = 2
 

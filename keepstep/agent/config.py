@@ -13,9 +13,9 @@ from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.agent.network import ProberApi
 from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import JobSpec
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.tls import TlsFiles
 
 EMBEDDED_ORPHAN_TIMEOUT_S = 5.0
 

@@ -16,8 +16,9 @@ from keepstep.agent.workers.environment import memory_writer_environment, memory
 from keepstep.core.actions import Announce, SaveFromMemory
 from keepstep.core.events import Event, MemoryOffered, MemorySaved
 from keepstep.errors import WireError
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import Fetch, Fetched, JobSpec
+from keepstep.wire.transport import framing
 
 LOG_NAME = "checkpoint-writer-{node}.log"
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 
 from keepstep.errors import UsageError
-from keepstep.wire.address import format_address
-from keepstep.wire.auth import read_token, same_token
+from keepstep.wire.transport.address import format_address
+from keepstep.wire.transport.auth import read_token, same_token
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_REQUEST_BYTES = 16 << 10

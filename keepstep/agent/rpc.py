@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from keepstep.errors import KeepstepError
-from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import Answer, Ask
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 Handler = Callable[[Mapping[str, Any]], Awaitable[bytes]]
 

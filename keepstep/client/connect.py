@@ -14,8 +14,8 @@ from typing import Any
 
 from keepstep.config.addresses import Endpoint
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.wire.address import parse_address
-from keepstep.wire.tls import TlsFiles, failure_reason, wait_for_rejection
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.tls import TlsFiles, failure_reason, wait_for_rejection
 
 ATTEMPT_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20

@@ -19,7 +19,7 @@ from keepstep.config.interfaces import (
     select_interfaces,
 )
 from keepstep.errors import UsageError
-from keepstep.wire.address import format_address, parse_address
+from keepstep.wire.transport.address import format_address, parse_address
 
 RENDEZVOUS_PORT = 29400  # torchrun's default
 MASTER_PORT = 29500  # torchrun's default for --master-port

@@ -17,7 +17,7 @@ from keepstep.config.addresses import Endpoint, parse_join
 from keepstep.errors import UsageError
 from keepstep.inputs.files import decode, read_bytes, read_limited, wide_encoding
 from keepstep.inputs.limits import MAX_PEM_BYTES
-from keepstep.wire.tls import TlsFiles, check_files
+from keepstep.wire.transport.tls import TlsFiles, check_files
 
 TOKEN_VARIABLE = "KEEPSTEP_JOB_TOKEN"
 FILE_VARIABLE = "KEEPSTEP_TOKEN_FILE"

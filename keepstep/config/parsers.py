@@ -20,7 +20,7 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.inputs import quantities
 from keepstep.inputs.messages import quoted
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR
-from keepstep.wire.shared_memory import MAX_RECORD_BYTES
+from keepstep.wire.memory.shared_memory import MAX_RECORD_BYTES
 
 MAX_RANKS = 4096
 MAX_DURATION_S = 1e9

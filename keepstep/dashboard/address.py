@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 from keepstep.config.addresses import is_loopback, is_wildcard
-from keepstep.wire.address import format_address
+from keepstep.wire.transport.address import format_address
 
 
 def page_url(listener: socket.socket, token: str) -> str:

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from keepstep.config.addresses import is_loopback
 from keepstep.controller.api.asgi import admit
 from keepstep.controller.api.bodies import JsonResponse
-from keepstep.wire.auth import same_token
+from keepstep.wire.transport.auth import same_token
 
 RESPONSE_HEADERS = {
     "Content-Security-Policy": (

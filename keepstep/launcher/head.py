@@ -60,8 +60,8 @@ from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger, LedgerWriteFailed
 from keepstep.platforms.slurm.preemption import Slurm
-from keepstep.wire.auth import read_token, view_token
 from keepstep.wire.messages import JobSpec
+from keepstep.wire.transport.auth import read_token, view_token
 
 if TYPE_CHECKING:
     from keepstep.controller.webhook import Webhook

@@ -10,7 +10,7 @@ from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import RunOptions
 from keepstep.core.origin import SUBMIT_KUBERNETES, SUBMIT_SLURM, JobOrigin
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.address import format_address
+from keepstep.wire.transport.address import format_address
 
 # What a Slurm job for another node takes over from this one.
 _SRUN_OPTIONS = {

@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.wire.identity import pid_scope
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 DEFAULT_PARENT = Path("keepstep-runs")
 _PARTS = ("logs", "reports", "evidence")

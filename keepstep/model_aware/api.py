@@ -34,7 +34,7 @@ from keepstep.model_aware.state.recorder import check_per_rank
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.unregistered.watch import watch_unregistered
 from keepstep.model_aware.validation.update_inputs import track_schedulers
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices, input_recorder, mode, output, priority
 from keepstep.worker.process.agent_client import Identity

@@ -43,7 +43,7 @@ from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshare
 from keepstep.transparent.tensors.findings import ReplicasUnknown
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.optim.optimizers import tracked_optimizers
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import overhead

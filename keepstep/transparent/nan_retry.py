@@ -24,7 +24,7 @@ from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.storages import pages
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.session.watchers.nan_watch import NanCheck, readable_values

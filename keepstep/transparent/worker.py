@@ -38,7 +38,7 @@ from keepstep.transparent.takeover.replacement import Replacement
 from keepstep.transparent.takeover.sequence import Takeover
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors import TensorState
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output
 from keepstep.worker.process.agent_client import Identity

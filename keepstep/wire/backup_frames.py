@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from keepstep.errors import WireError
 from keepstep.wire.chunks import Chunk
-from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 MAX_RECORD_BYTES = MAX_FRAME_BYTES // 2
 KINDS = ("start", "gate")

@@ -162,7 +162,7 @@ class StoreReply:
 
 @message("PeerHello")
 class PeerHello:
-    """The first message to an agent's or worker's TCP listener, wrapped in `keepstep.wire.handshake`.
+    """The first message to an agent's or worker's TCP listener, wrapped in `keepstep.wire.transport.handshake`.
 
     Attributes:
         to: The address that the caller dialled. A mismatch means that the connection is being relayed.

@@ -7,7 +7,7 @@ An entry's *body* is its bytes, unframed, followed by one frame with their check
 verify checksums, so they cover both directions and the time in the agent's memory.
 
 A writer on the agent's own node sends only that frame. It writes the bytes into extents of the agent's memory
-(`keepstep.wire.mirror_memory`), which an additional `MirrorReply` grants first.
+(`keepstep.wire.memory.mirror_memory`), which an additional `MirrorReply` grants first.
 """
 
 from __future__ import annotations

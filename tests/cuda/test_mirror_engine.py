@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from keepstep.wire.mirror_memory import WINDOW_BYTES
+from keepstep.wire.memory.mirror_memory import WINDOW_BYTES
 from keepstep.worker.mirror.transport import bodies, mapping, uplink
 from keepstep.worker.mirror.transport.client import MirrorError
 from keepstep.worker.tensors.buffers import memory_of

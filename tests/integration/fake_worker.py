@@ -28,9 +28,10 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.errors import WireError
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, Welcome
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.transport import framing
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import select
 
 from keepstep.agent.store import GenerationStore, StoreSession
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import StoreReply, StoreRequest
+from keepstep.wire.transport import framing
 from keepstep.worker.groups.store import AgentStore
 
 

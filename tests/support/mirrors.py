@@ -7,9 +7,9 @@ from unittest import mock
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import dial
 from keepstep.worker.mirror.transport.client import MirrorClient
 
 TOKEN = "mirror-token"

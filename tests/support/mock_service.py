@@ -8,7 +8,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):

@@ -24,10 +24,10 @@ from keepstep.agent.control.outbox import Outbox
 from keepstep.core.events import Event, WorkerSuspected
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_relative_time
-from keepstep.wire.tls import TlsFiles, failure_reason
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.tls import TlsFiles, failure_reason
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection

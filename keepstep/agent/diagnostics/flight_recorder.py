@@ -10,7 +10,13 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire.flight_recorder import FlightRecorder, GroupLog, RecordedCall, flight_recorder_path, read
+from keepstep.wire.memory.flight_recorder import (
+    FlightRecorder,
+    GroupLog,
+    RecordedCall,
+    flight_recorder_path,
+    read,
+)
 
 # Per group, how many of the latest calls and of the older unfinished calls are sent to the controller.
 REPORTED_CALLS = 16

@@ -44,7 +44,7 @@ from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
 from keepstep.ledger.report_chunks import read_chunks
-from keepstep.wire.flight_recorder import waited_ns
+from keepstep.wire.memory.flight_recorder import waited_ns
 
 # Stacks are requested from a worker that has been in one collective for longer than this.
 LONG_WAIT_S = 0.3

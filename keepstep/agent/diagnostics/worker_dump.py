@@ -26,7 +26,7 @@ from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core import retention
 from keepstep.core.events import WorkerExited
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 
 DEADLINE_S = 2.0
 LOG_TAIL_BYTES = 64 << 10

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 
 import psutil
 
-from keepstep.wire import mirror_memory
-from keepstep.wire.mirror_memory import WINDOW_BYTES
+from keepstep.wire.memory import mirror_memory
+from keepstep.wire.memory.mirror_memory import WINDOW_BYTES
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
 
 

@@ -16,9 +16,7 @@ from typing import NoReturn
 from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError
 from keepstep.errors import WireError
 from keepstep.wire import codec
-from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.identity import pid_scope
-from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PeerHello
 from keepstep.wire.mirrors import (
     MAX_KEY_CHARS,
@@ -30,6 +28,8 @@ from keepstep.wire.mirrors import (
     MirrorPut,
     MirrorReply,
 )
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.listener import ThreadedListener
 
 HELLO_TIMEOUT_S = 10.0
 STALL_TIMEOUT_S = 60.0  # without progress in the middle of a request

@@ -18,12 +18,12 @@ from typing import Any
 
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.errors import UsageError
-from keepstep.wire.address import format_address, parse_address
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import dial
-from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.address import format_address, parse_address
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import dial
+from keepstep.wire.transport.listener import ThreadedListener
+from keepstep.wire.transport.tls import TlsFiles
 
 CONNECT_TIMEOUT_S = 3.0
 LISTEN_TIMEOUT_S = 8.0

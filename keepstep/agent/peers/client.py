@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire.address import parse_address
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import read_frame, write_frame
-from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.framing import read_frame, write_frame
+from keepstep.wire.transport.handshake import BANNER_BYTES, CallerHandshake
 
 PROBE_ATTEMPTS, FINAL_WAIT_S = 3, 0.02
 CALL_FAILURES = (OSError, TimeoutError, WireError, ValueError, asyncio.IncompleteReadError)

@@ -17,10 +17,10 @@ from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.agent.peers.queries import PeerQueries, PeerSearch
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import WireError
-from keepstep.wire.address import parse_address
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched
 from keepstep.wire.mirrors import MirrorListening
+from keepstep.wire.transport.address import parse_address
 
 LOOKUP_TIMEOUT_S = 1.0
 # Giving up on a mirror that should exist rolls the job back, which costs more than waiting for a busy node.

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.chunks import Chunk
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import NEWEST, PeerFetch, PeerFetched
-from keepstep.wire.shared_memory import WorkerSegment
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

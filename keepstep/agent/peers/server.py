@@ -18,10 +18,10 @@ from typing import Any, Protocol
 
 from keepstep.core.timeouts import HANDSHAKE_S_PER_RANK
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.address import format_address
-from keepstep.wire.framing import MAX_FRAME_BYTES, frame, pop_frame
-from keepstep.wire.handshake import MAX_GREETING_BYTES, ListenerHandshake
 from keepstep.wire.messages import PeerHello
+from keepstep.wire.transport.address import format_address
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES, frame, pop_frame
+from keepstep.wire.transport.handshake import MAX_GREETING_BYTES, ListenerHandshake
 
 ROLES = ("store", "keep", "mirror", "agent")
 HELLO_TIMEOUT_S = 10.0

@@ -2,7 +2,7 @@
 
 The agent hosts a generation's store and serves mirrors and backups of state records and replay logs. It finds
 them for ranks that move here, and probes other nodes. The listener is bound to the advertised address, and peers
-authenticate with the job's token (`keepstep.wire.handshake`).
+authenticate with the job's token (`keepstep.wire.transport.handshake`).
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce, Probe
 from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.errors import WireError
-from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import RecordSent
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched, PeerHello, PeerReplayLog
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.transport.address import parse_address
 
 MAX_PROBES = 32
 MAX_PROBE_S = 30.0

@@ -18,7 +18,7 @@ from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.detection.interpreters import BlockedInterpreters, InterpreterSample
-from keepstep.wire.shared_memory import Phase, WaitsFor
+from keepstep.wire.memory.shared_memory import Phase, WaitsFor
 
 STACKS_WAIT_S = 3.0
 PROBE_WAIT_S = 2.0

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from keepstep.core.events import FailureReported
 from keepstep.core.job.validation import MAX_STEPS, why_report_is_impossible
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 
 
 def phase_name(segment: WorkerSegment) -> str:

@@ -22,7 +22,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.placement_variables import node_numbers
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
 from keepstep.wire.messages import JobSpec
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 # Variables that an outer launcher may have set. A script that reads them early would get the wrong rank.
 _OUTER_LAUNCHER_VARS = (

@@ -38,11 +38,11 @@ from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare, StartWorker
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.flight_recorder import flight_recorder_path
 from keepstep.wire.forking import WaitingChild
+from keepstep.wire.memory.flight_recorder import flight_recorder_path
+from keepstep.wire.memory.shared_memory import DEFAULT_RECORD_BYTES, WaitsFor, WorkerSegment
 from keepstep.wire.messages import JobSpec
-from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, WaitsFor, WorkerSegment
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 # A replacement that is this many steps ahead has its own records for every step that may be needed.
 _SUPERSEDED_STEPS = 2

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from keepstep.agent.workers import procfs
-from keepstep.wire import background
-from keepstep.wire.background import DRILL, LOWEST, NORMAL, REDUCED, BackgroundProcess
+from keepstep.wire.memory import background
+from keepstep.wire.memory.background import DRILL, LOWEST, NORMAL, REDUCED, BackgroundProcess
 
 BUSY_CORES = 1.0  # ranks that together use this many are computing
 LOWEST_FOR_S = 60.0  # afterwards a drill gets enough to finish, even if no core is ever idle
@@ -22,7 +22,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class BackgroundPriorities:
-    """Sets the priority of the processes that are marked with `keepstep.wire.background`."""
+    """Sets the priority of the processes that are marked with `keepstep.wire.memory.background`."""
 
     def __init__(self) -> None:
         self._reversible = background.can_raise_priority()

@@ -20,11 +20,11 @@ from typing import Any, Protocol
 from keepstep.agent.store import GenerationStore, StoreSession
 from keepstep.agent.workers.liveness import detect_fatal_signal
 from keepstep.errors import WireError
-from keepstep.wire import mirror_memory
-from keepstep.wire.agent_socket import abstract_address, peer_credentials
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame
+from keepstep.wire.memory import mirror_memory
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Fetch, Fetched, Hello
+from keepstep.wire.transport.agent_socket import abstract_address, peer_credentials
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES, frame, read_frame
 
 HELLO_TIMEOUT_S = 10.0
 FETCH_TIMEOUT_S = 60.0

@@ -26,9 +26,9 @@ from keepstep.core.actions import Announce, AnnounceTo
 from keepstep.core.events import MirrorChanged
 from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.errors import WireError
-from keepstep.wire.address import parse_address
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import AgentHello
+from keepstep.wire.transport.address import parse_address
 
 REACH_TIMEOUT_S = 2.5  # the agent waits 5 s for its welcome
 ALIVE_S = 2.0  # several heartbeats

@@ -19,10 +19,10 @@ from keepstep.core.actions import Announce
 from keepstep.core.events import AgentJoined, LeaveAnnounced
 from keepstep.core.message import AgentEvent
 from keepstep.errors import WireError
-from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
 from keepstep.wire.times import to_local_time
+from keepstep.wire.transport.auth import read_token, same_token
 
 log = logging.getLogger("keepstep.controller")
 

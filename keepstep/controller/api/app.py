@@ -30,7 +30,7 @@ from keepstep.controller.api.changes import ChangeQueue
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.escaping import has_controls
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller

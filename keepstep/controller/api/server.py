@@ -20,8 +20,8 @@ from starlette.applications import Starlette
 from keepstep.controller.api.asgi import JOIN_PATH, AsgiConnection, AsgiConnections
 from keepstep.controller.api.stream import has_left
 from keepstep.errors import UsageError
-from keepstep.wire.address import format_address
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.address import format_address
+from keepstep.wire.transport.tls import TlsFiles
 
 BACKLOG = 2048
 MAX_CLIENTS = 4096  # connections other than the agents'

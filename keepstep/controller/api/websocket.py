@@ -19,7 +19,7 @@ from keepstep.controller.api.stream import (
     ReadLimitError,
     StreamClosedError,
 )
-from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 # Pings only close dead connections eventually. Failure detection uses the agents' heartbeats.
 PING_S = 60.0

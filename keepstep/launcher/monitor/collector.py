@@ -29,7 +29,7 @@ from keepstep.launcher.monitor.prober import make_prober
 from keepstep.launcher.monitor.protocol import JOB_NAME, PATH
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.monitor.network.service import CollectorService
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 
 
 def run_collector(own: ProberOptions, options: CollectorOptions) -> None:

@@ -13,7 +13,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from keepstep.controller.agents.connection import ON_AUTHENTICATED
 from keepstep.errors import KeepstepError, WireError
 from keepstep.launcher.monitor.protocol import CLOSE_LEAVING, VERSION, MonitorHello, pack, unpack
-from keepstep.wire.auth import read_token, same_token
+from keepstep.wire.transport.auth import read_token, same_token
 
 HELLO_TIMEOUT_S = 10.0
 LIVENESS_TIMEOUT_S = 10.0

@@ -26,7 +26,7 @@ from keepstep.model_aware.recovery.warmup import steps_needed
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import StateRecorder
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors.tensors import local_part
 

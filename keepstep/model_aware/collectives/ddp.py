@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from keepstep.errors import StepInterrupted
 from keepstep.model_aware.collectives.process_group import ElasticGroup, byte_count
 from keepstep.model_aware.collectives.work import Operation
-from keepstep.wire.flight_recorder import CODES
+from keepstep.wire.memory.flight_recorder import CODES
 from keepstep.worker.groups.buckets import BucketGroup, BucketLayout
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.tensors.wrappers import find_wrappers, ordinal_of

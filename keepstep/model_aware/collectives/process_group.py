@@ -41,7 +41,7 @@ from keepstep.model_aware.collectives.work import (
     wait_for_completion,
 )
 from keepstep.patching.pytorch import torch_patches
-from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
+from keepstep.wire.memory.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
 from keepstep.worker.groups import c10d_compat, fake_collectives
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest, names_in, nccl_name_among
 from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier

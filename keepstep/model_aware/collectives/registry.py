@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 from keepstep.errors import UsageError
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.collectives.work import Operation
-from keepstep.wire.flight_recorder import GroupRecorder
+from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.status import GroupStatus, ScriptPlace
 

@@ -26,7 +26,7 @@ from keepstep.worker.groups.work import (
 
 if TYPE_CHECKING:
     from keepstep.model_aware.collectives.replay_log import LogEntry
-    from keepstep.wire.flight_recorder import GroupRecorder
+    from keepstep.wire.memory.flight_recorder import GroupRecorder
     from keepstep.worker.groups.gloo import GlooFabric
 
 

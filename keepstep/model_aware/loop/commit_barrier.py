@@ -29,7 +29,7 @@ from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.validation.late_backward import reject_late_backward
 from keepstep.model_aware.validation.update_inputs import RegistrationChecker
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace

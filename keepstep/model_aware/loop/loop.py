@@ -38,7 +38,7 @@ from keepstep.model_aware.state.accelerate_state import protect_accelerators
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.validation.weight_mutation import WeightMutationChecker
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier, overhead
 from keepstep.worker.session.faults import Faults

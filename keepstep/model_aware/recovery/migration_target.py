@@ -27,8 +27,8 @@ from keepstep.model_aware.state.gradients import fit_gradients
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.step import Step
 from keepstep.wire.chunks import digests_of
-from keepstep.wire.shared_memory import Phase
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.memory.shared_memory import Phase
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.process import priority
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.recovery.fetch import fetch_record

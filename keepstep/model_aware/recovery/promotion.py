@@ -19,8 +19,8 @@ from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.loaders.samplers import set_sampler_rank
 from keepstep.model_aware.parallel import resets
 from keepstep.model_aware.parallel.rerank import Reranker
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.wire.messages import WHOLE, ReplayLogStored
-from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import priority
 from keepstep.worker.session.rank_environment import exit_if_child_read_rank, set_rank_environment

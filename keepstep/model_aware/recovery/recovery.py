@@ -31,7 +31,7 @@ from keepstep.model_aware.recovery.eager_setup import EagerSetup
 from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress

@@ -23,8 +23,8 @@ from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
-from keepstep.wire.shared_memory import Phase
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.memory.shared_memory import Phase
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.recovery import device_transfer
 from keepstep.worker.session.recovery.fetch import fetch_record

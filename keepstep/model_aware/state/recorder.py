@@ -23,7 +23,7 @@ from keepstep.model_aware.state.containers import References, restore_references
 from keepstep.model_aware.state.gradients import GradientSnapshot
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.chunks import ChunkWriter, split
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import rng, serialization

@@ -22,7 +22,7 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import State, encode_summary, to_json, with_header
 from keepstep.monitor.network.encoding import decode_reports, encode_lines
 from keepstep.monitor.network.paths.topology import read_topology
-from keepstep.wire.framing import recv_frame, send_frame
+from keepstep.wire.transport.framing import recv_frame, send_frame
 
 SAVE_INTERVAL_S = 10.0
 GC_THRESHOLD = 500_000  # a window allocates many objects, and few are in cycles

@@ -12,7 +12,7 @@ from keepstep.core.network.summary import Summary
 from keepstep.monitor.network.analysis_process import WindowAnalysis, start_analysis
 from keepstep.monitor.network.documents import EMPTY, State, component_name, to_json, with_header
 from keepstep.monitor.network.windows import DEFAULT_WINDOW_S
-from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 EXCHANGE_TIMEOUT_S = 20.0
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0

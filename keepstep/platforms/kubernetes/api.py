@@ -10,7 +10,7 @@ from typing import Any
 from keepstep.errors import KeepstepError
 from keepstep.monitor.readers import HttpStatusError
 from keepstep.monitor.sources.kubernetes import ACCOUNT, call_api
-from keepstep.wire.address import format_address
+from keepstep.wire.transport.address import format_address
 
 TIMEOUT_S = 5.0
 

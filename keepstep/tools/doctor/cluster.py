@@ -14,7 +14,7 @@ from keepstep.config.addresses import Endpoint
 from keepstep.core.text import size
 from keepstep.errors import UsageError
 from keepstep.tools.doctor.host import Check, Outcome
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 CLOCK_TRIES = 8
 MAX_CLOCK_OFFSET_S = 0.1

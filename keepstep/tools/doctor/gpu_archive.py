@@ -22,7 +22,7 @@ from keepstep.inputs.files import read_bytes
 from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.inputs.secret_values import is_secret_name
 from keepstep.tools.doctor.time_limit import GpuTestLimit
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 
 MAX_FILE_BYTES = 512 << 10
 MAX_TEXT_BYTES = 100 << 20

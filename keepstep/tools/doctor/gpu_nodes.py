@@ -34,7 +34,7 @@ from keepstep.ledger.store import LedgerReader
 from keepstep.tools.doctor.stuck_processes import abort_with_stacks
 from keepstep.tools.doctor.time_limit import GpuTestLimit, poll
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 
 INHERITED_SETTINGS = ("KEEPSTEP_PRELOAD", "KEEPSTEP_STATE_TRANSPORT", "KEEPSTEP_TIMEOUTS")
 EXIT_S = 5.0

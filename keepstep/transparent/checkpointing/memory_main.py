@@ -33,9 +33,10 @@ from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.serving.served_state import HELD
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import Fetch, Fetched
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorReader
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.peer_client import PeerDirectory

@@ -25,7 +25,7 @@ from keepstep.transparent.process import launch
 from keepstep.transparent.sandbox import checkpoints, paths, places
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.session.startup import spare_start
 
 if TYPE_CHECKING:

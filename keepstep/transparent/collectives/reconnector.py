@@ -17,7 +17,7 @@ from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.issuer import Issuer
 from keepstep.transparent.collectives.watcher import JOIN_S, WaitWatcher
-from keepstep.wire.flight_recorder import GroupRecorder
+from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.gloo import wait_until_idle
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
 from keepstep.worker.session.session import Session

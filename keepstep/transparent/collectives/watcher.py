@@ -22,7 +22,7 @@ from keepstep.transparent.collectives.connections.timeouts import (
 from keepstep.transparent.collectives.issuer import Issuer
 from keepstep.transparent.collectives.operations.log import FULL
 from keepstep.transparent.problems import RECORD_CHECK, Problem
-from keepstep.wire.flight_recorder import group_label
+from keepstep.wire.memory.flight_recorder import group_label
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard

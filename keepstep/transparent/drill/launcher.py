@@ -21,8 +21,8 @@ from keepstep.transparent import sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
 from keepstep.transparent.process import launch
-from keepstep.wire import background
 from keepstep.wire.forking import ForkOrder, WaitingChild
+from keepstep.wire.memory import background
 from keepstep.worker.process import forking
 
 EXIT_TIMEOUT_S = 10.0

@@ -38,10 +38,10 @@ from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.takeover.sequence import StateSource, Takeover, TakeoverPhase
 from keepstep.transparent.takeover.warmup import Restored, WarmUp
 from keepstep.transparent.tensors import TensorState
-from keepstep.wire import background
+from keepstep.wire.memory import background
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import Welcome
-from keepstep.wire.shared_memory import WorkerSegment
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.process.storage_errors import storage_error

@@ -26,7 +26,7 @@ from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.images.nodes import SCOPES
 from keepstep.transparent.tensors.restoring.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.chunks import Chunk
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.mirror.transport.client import MirrorError
 from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.session.session import Session

@@ -28,7 +28,7 @@ from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.transparent.startup.preparation import IdlePreparation
-from keepstep.wire import background
+from keepstep.wire.memory import background
 from keepstep.worker.process import local_rank
 from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start

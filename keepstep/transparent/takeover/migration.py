@@ -17,7 +17,7 @@ from keepstep.core.worker.events import PlanDue
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.session import TransparentSession
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.process import priority
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
 

@@ -38,7 +38,7 @@ from keepstep.transparent.takeover.early_abort import EarlyAbort
 from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.survivors import SurvivorExchange
 from keepstep.transparent.tensors import TensorState
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery import device_transfer

@@ -24,7 +24,7 @@ from keepstep.transparent.tensors.serving.source import MAX_SOURCES, preferred_s
 from keepstep.transparent.tensors.state_serving import StateServing
 from keepstep.transparent.tensors.storages import pages
 from keepstep.transparent.tensors.storages.layout import OptimizerValues
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.session.recovery.recovery_steps import TransferResult
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.transfer import TransferCancelledError, TransferError

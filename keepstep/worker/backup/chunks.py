@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from keepstep.core.text import size
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, digests_of
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.tensors.value_format import VIEW_BYTES, Segment
 
 _MEAN_GROUP_BYTES = 256 << 10

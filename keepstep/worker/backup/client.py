@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.wire.backup_frames import RecordSent
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.connection import clear_eventfd
 from keepstep.worker.backup.link import BackupLink
 from keepstep.worker.process.peer_client import PeerRoute, SocketCallback

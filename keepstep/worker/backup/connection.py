@@ -12,8 +12,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from keepstep.errors import KeepstepError
-from keepstep.wire import chunks, framing
+from keepstep.wire import chunks
 from keepstep.wire.backup_frames import ACK_BYTES, RecordSent, pack_record, unpack_ack
+from keepstep.wire.transport import framing
 from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
 
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0

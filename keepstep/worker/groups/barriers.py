@@ -23,7 +23,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.wire.shared_memory import BARRIER_WORDS
+from keepstep.wire.memory.shared_memory import BARRIER_WORDS
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.groups.p2p import ThreadedWork
 

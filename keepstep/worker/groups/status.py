@@ -11,8 +11,8 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from keepstep.wire.flight_recorder import FlightRecorder
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.flight_recorder import FlightRecorder
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.groups.work import WaitTimer
 
 if TYPE_CHECKING:

@@ -23,9 +23,10 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.errors import KeepstepError, ProtectionError, WireError
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import StoreReply, StoreRequest
 from keepstep.wire.store_batch import unpack_parts
+from keepstep.wire.transport import framing
 from keepstep.worker.groups.gloo import GlooAddresses
 
 DEFAULT_TIMEOUT_S = 60.0

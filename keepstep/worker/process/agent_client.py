@@ -21,8 +21,7 @@ from typing import Any
 
 from keepstep.core.message import ResentEvent, resend_key
 from keepstep.errors import ProtectionError, WireError
-from keepstep.wire import codec, framing
-from keepstep.wire.agent_socket import connect_to_agent
+from keepstep.wire import codec
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     ExitReasonReceived,
@@ -33,6 +32,8 @@ from keepstep.wire.messages import (
     ReplayLogStored,
     Welcome,
 )
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.agent_socket import connect_to_agent
 from keepstep.worker.process.liveness import LivenessSockets
 
 HANDSHAKE_TIMEOUT_S = 30.0

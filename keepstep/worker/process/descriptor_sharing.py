@@ -13,7 +13,7 @@ import threading
 from multiprocessing import connection, resource_sharer
 from typing import Any
 
-from keepstep.wire.agent_socket import peer_credentials
+from keepstep.wire.transport.agent_socket import peer_credentials
 
 _SHARER_ATTRIBUTES = ("_start", "_serve", "_listener", "_address", "_thread")
 _BACKLOG = 128  # as in multiprocessing

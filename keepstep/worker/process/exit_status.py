@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import os
 
-from keepstep.wire.shared_memory import EXIT_STATUS_AT
+from keepstep.wire.memory.shared_memory import EXIT_STATUS_AT
 
 _UNBUFFERED = 2
 _file: ctypes.c_void_p | None = None  # the segment's file, positioned at the exit status

@@ -21,8 +21,8 @@ import socket
 from collections.abc import Callable
 from functools import partial
 
-from keepstep.wire import framing
-from keepstep.wire.agent_socket import connect_to_agent
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.agent_socket import connect_to_agent
 
 _CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every architecture
 _ALL = 0xFFFFFFFF

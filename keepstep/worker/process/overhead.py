@@ -22,7 +22,7 @@ from typing import NamedTuple, ParamSpec, TypeVar
 
 import torch
 
-from keepstep.wire.shared_memory import OverheadCause, WorkerSegment
+from keepstep.wire.memory.shared_memory import OverheadCause, WorkerSegment
 from keepstep.worker.process.devices import has_current_context
 
 P = ParamSpec("P")

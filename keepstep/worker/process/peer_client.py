@@ -2,7 +2,7 @@
 
 The addresses come from the latest announcement. A dial function passes each socket to its owner before
 blocking on it, so that another thread can abort it at any time. Both sides authenticate with the job's token
-(`keepstep.wire.handshake`), over TLS if it is configured.
+(`keepstep.wire.transport.handshake`), over TLS if it is configured.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from keepstep.core.actions import Announce
 from keepstep.core.timeouts import HANDSHAKE_S_PER_RANK
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
-from keepstep.wire import codec, framing
-from keepstep.wire.agent_socket import connect_to_agent
-from keepstep.wire.dial import SocketCallback as SocketCallback
-from keepstep.wire.dial import dial
+from keepstep.wire import codec
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.wire.mirrors import MirrorListening
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.agent_socket import connect_to_agent
+from keepstep.wire.transport.dial import SocketCallback as SocketCallback
+from keepstep.wire.transport.dial import dial
 from keepstep.worker.process.agent_client import Identity
 
 CONNECT_TIMEOUT_S = 10.0

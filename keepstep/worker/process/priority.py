@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.wire.background import NICE, ThreadSetting, can_raise_priority, change_threads
+from keepstep.wire.memory.background import NICE, ThreadSetting, can_raise_priority, change_threads
 
 NICE_INCREMENT = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")

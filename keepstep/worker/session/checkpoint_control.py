@@ -34,7 +34,7 @@ from keepstep.core.worker.events import StateAdopted
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_STRANDED
-from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.worker.process import stop_signal
 
 MAX_REASON_CHARS = 2000

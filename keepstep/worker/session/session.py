@@ -45,10 +45,10 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED, EXIT_WARMUP_FAILED
-from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
+from keepstep.wire.memory.flight_recorder import FlightRecorder, flight_recorder_path
+from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.wire.messages import Fenced
-from keepstep.wire.shared_memory import Phase, WorkerSegment
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.barriers import LocalBarrier
 from keepstep.worker.groups.gloo import GlooFabric

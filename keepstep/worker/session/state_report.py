@@ -17,7 +17,7 @@ from torch import Tensor
 
 from keepstep.core.replicas.table import PER_RANK
 from keepstep.core.types import StatePart
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session

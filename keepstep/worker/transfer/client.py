@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.errors import ProtectionError, WireError
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import dial
-from keepstep.wire.framing import recv_frame
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import dial
+from keepstep.wire.transport.framing import recv_frame
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.transfer import same_host
 from keepstep.worker.transfer.errors import TransferCancelledError, TransferError

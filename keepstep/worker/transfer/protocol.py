@@ -1,6 +1,6 @@
 """The wire format between target and source.
 
-After the handshake (`keepstep.wire.handshake`), the target sends one JSON request and the source replies. A stream
+After the handshake (`keepstep.wire.transport.handshake`), the target sends one JSON request and the source replies. A stream
 then continues with fixed-size chunk requests and chunks.
 """
 
@@ -13,7 +13,7 @@ import struct
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire.framing import send_frame
+from keepstep.wire.transport.framing import send_frame
 from keepstep.worker.tensors.checksum import BLOCK_BYTES
 
 CHUNK_BYTES = 4 * BLOCK_BYTES  # 916 KB: stays in the cache between the copy and its checksum

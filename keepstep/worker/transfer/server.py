@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.errors import InvariantError, WireError
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.framing import MAX_FRAME_BYTES
-from keepstep.wire.listener import ThreadedListener
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.listener import ThreadedListener
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.transfer import same_host
 from keepstep.worker.transfer.manifest import TransferManifest

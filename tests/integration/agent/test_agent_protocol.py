@@ -14,8 +14,9 @@ import pytest
 
 from keepstep.core.actions import Release, StandBy
 from keepstep.core.events import ScriptFailed, WorkerExited, WorkerIdle
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
+from keepstep.wire.transport import framing
 
 pytestmark = pytest.mark.integration
 

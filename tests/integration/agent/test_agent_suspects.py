@@ -25,7 +25,7 @@ faulthandler.register(STACKS_SIGNAL, file=open(os.environ["KEEPSTEP_STACKS"], "w
 """
 TRAIN = """
 import time, worker_side
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 c = worker_side.connect_idle()
 p = worker_side.segment()
 c.receive()

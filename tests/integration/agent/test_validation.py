@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
 from keepstep.core.job.validation import why_report_is_impossible
-from keepstep.wire import shared_memory
+from keepstep.wire.memory import shared_memory
 
 pytestmark = pytest.mark.integration
 

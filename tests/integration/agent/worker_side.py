@@ -7,9 +7,10 @@ import socket
 from typing import Any
 
 from keepstep.core.events import WorkerIdle
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import PROTOCOL_VERSION, Hello, StoreReply, StoreRequest, Welcome
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.transport import framing
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from benchmarks.support.common import ROOT
-from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 
 FULL_RANKS = 2048
 

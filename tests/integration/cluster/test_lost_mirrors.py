@@ -16,7 +16,7 @@ from keepstep.client.discovery import peers_from_ledger
 from keepstep.client.job import replicas_of
 from keepstep.ledger.store import LedgerReader
 from keepstep.wire.messages import PeerFetch
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from tests.integration.jobs import HOT, SCRIPT, reference
 from tests.integration.nodes import Cluster, Node, assert_matches_baseline, cluster, permit
 from tests.support.certificates import Authority

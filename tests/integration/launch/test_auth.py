@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from tests.integration.jobs import DDP, HOT, reference
 from tests.integration.nodes import assert_matches_baseline, cluster, permit
 from tests.support.certificates import Authority

@@ -22,8 +22,9 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.ledger.rundir import RunDirectory, write_private
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
+from keepstep.wire.transport import framing
 from tests.integration.launched import (
     DEADLINE_S,
     LONG,

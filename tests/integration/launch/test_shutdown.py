@@ -58,7 +58,7 @@ def test_death_after_the_loop_is_reported_and_fails_the_job(
 EARLY = """
 import os, pathlib, signal, sys, torch, keepstep
 from keepstep.errors import UsageError
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 run = keepstep.init()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -24,8 +24,8 @@ from keepstep.core.actions import Announce, StartWorker
 from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
-from keepstep.wire.shared_memory import WorkerSegment
 from tests.support.waiting import wait_until_async
 
 HERE = Path(__file__).parent

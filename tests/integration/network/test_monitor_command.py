@@ -16,7 +16,7 @@ from keepstep.cli.main import run
 from keepstep.client.connect import connection_to
 from keepstep.config.addresses import parse_join
 from keepstep.ledger.rundir import RunDirectory, write_private
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 from tests.integration.jobs import command, environment
 from tests.support.job import free_port
 from tests.support.needs import needs

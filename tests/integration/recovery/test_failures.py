@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from keepstep.tools.local_job import LaunchedJob
-from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from tests.integration.fault_injection import JobResult, Scenario, run_scenarios
 from tests.integration.jobs import DDP, HSDP, FinishedJob, with_steps
 

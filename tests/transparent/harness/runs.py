@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from tests.transparent.harness.injector import Injector
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.launch import Launch

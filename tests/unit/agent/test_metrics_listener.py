@@ -10,7 +10,7 @@ import pytest
 from keepstep.agent import metrics_listener
 from keepstep.agent.metrics_listener import MetricsAddress, MetricsListener
 from keepstep.errors import UsageError
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 from tests.support.waiting import wait_until_async
 
 TOKEN = "the job's own token, long enough"

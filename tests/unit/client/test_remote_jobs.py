@@ -38,8 +38,8 @@ from keepstep.launcher.controller_host import moved_to
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import Address, RunDirectory, newest_run, write_private
 from keepstep.ledger.store import Ledger
-from keepstep.wire.auth import read_token
 from keepstep.wire.codec import encode
+from keepstep.wire.transport.auth import read_token
 from tests.support.certificates import Authority
 from tests.unit.controller import scripted
 

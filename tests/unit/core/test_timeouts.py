@@ -19,7 +19,7 @@ from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
 from keepstep.errors import UsageError
 from keepstep.wire.deltas import apply_change, change_between
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session import timeouts
 from tests.unit.core.harness import of, training
 from tests.unit.core.job.scheduling.test_migration import prepare, ready

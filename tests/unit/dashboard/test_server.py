@@ -17,7 +17,7 @@ from keepstep.config import parsers
 from keepstep.dashboard import standalone
 from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.dashboard.server import DOCUMENTS, Dashboard
-from keepstep.wire.auth import read_token, view_token
+from keepstep.wire.transport.auth import read_token, view_token
 from tests.support import net_documents
 from tests.support.dashboard import Viewer
 from tests.unit.dashboard.runs import recorded_run

@@ -20,7 +20,7 @@ from keepstep.controller.net_metrics import NetMetrics
 from keepstep.core.actions import Announce
 from keepstep.core.events import NodeProgressed, Ticked
 from keepstep.core.types import Generation
-from keepstep.wire.shared_memory import _WORD_PHASE, WorkerSegment
+from keepstep.wire.memory.shared_memory import _WORD_PHASE, WorkerSegment
 from tests.support.needs import needs
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -15,7 +15,7 @@ from keepstep.errors import KeepstepError
 from keepstep.launcher.monitor import enrolment as enrolment_module
 from keepstep.launcher.monitor.enrolment import Enrolment
 from keepstep.launcher.monitor.protocol import PATH, MonitorHello, pack, unpack
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 
 TOKEN = "t" * 32
 

@@ -23,7 +23,7 @@ from keepstep.model_aware import torch_compat
 from keepstep.tools.doctor import host, pytorch
 from keepstep.tools.doctor.cluster import ControllerChecks, network_checks
 from keepstep.tools.doctor.host import Check
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 from tests.unit.controller import scripted
 
 ROOT = Path(__file__).resolve().parents[3]

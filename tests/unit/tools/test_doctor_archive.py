@@ -16,7 +16,7 @@ import pytest
 
 from keepstep.tools.doctor import gpu_archive, gpu_runs
 from keepstep.tools.doctor.time_limit import CLEANUP_S, GpuTestLimit, GpuTestStopped
-from keepstep.wire.auth import read_token
+from keepstep.wire.transport.auth import read_token
 from tests.support.doctor_archive import archived_files
 from tests.support.users import as_user, give_to_user
 from tests.support.waiting import wait_until

@@ -27,11 +27,11 @@ from keepstep.core.job.validation import why_report_is_impossible
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
-from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import frame
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
 from keepstep.wire.registry import MESSAGE_TYPES, TAGS
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.framing import frame
 from keepstep.worker.transfer import StateServer
 from keepstep.worker.transfer import server as transfer_server
 from keepstep.worker.transfer.protocol import REQUEST

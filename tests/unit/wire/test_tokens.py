@@ -23,11 +23,11 @@ from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
-from keepstep.wire import auth
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import read_frame, write_frame
-from keepstep.wire.handshake import CallerHandshake, ListenerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Fetched, Hello, JobSpec, PeerHello
+from keepstep.wire.transport import auth
+from keepstep.wire.transport.framing import read_frame, write_frame
+from keepstep.wire.transport.handshake import CallerHandshake, ListenerHandshake
 from keepstep.worker.transfer import StateServer, TransferError, fetch_manifest
 from tests.unit.worker.transfer.helpers import KEY, offer
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.agent.store import GenerationStore, StoreSession, encode_reply
-from keepstep.wire.framing import frame, read_frame
+from keepstep.wire.transport.framing import frame, read_frame
 from keepstep.worker.groups.store import AgentStore
 
 

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from keepstep.transparent.collectives.connections.link import GenerationGroups
-from keepstep.wire.flight_recorder import GroupRecorder
+from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S

@@ -18,7 +18,7 @@ from keepstep.errors import ProtectionError
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.groups import GroupSpec
 from keepstep.transparent.collectives.operations.calls import CallSummary
-from keepstep.wire.flight_recorder import GroupRecorder, group_label
+from keepstep.wire.memory.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.gloo import BACKEND, GlooFabric, set_backend_timeout

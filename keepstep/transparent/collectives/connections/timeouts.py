@@ -17,7 +17,7 @@ from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.operations.calls import MESSAGES
 from keepstep.transparent.collectives.operations.log import CollectiveLog
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 
 COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"
 

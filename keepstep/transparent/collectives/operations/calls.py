@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent.collectives.operations.scratch import Shape, buffer_bytes, shape_of
-from keepstep.wire.flight_recorder import CODES, GroupRecorder
+from keepstep.wire.memory.flight_recorder import CODES, GroupRecorder
 from keepstep.worker.groups.work import flattened
 
 # Larger all-gathers are repeated instead: their inputs are smaller than their results.

@@ -20,7 +20,7 @@ from keepstep.transparent.tensors.serving.source import (
     verification_key,
 )
 from keepstep.transparent.tensors.storages import memory
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.recovery import device_transfer
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization

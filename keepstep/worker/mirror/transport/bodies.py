@@ -18,8 +18,8 @@ from typing import Protocol, TypeAlias
 import torch
 from torch import Tensor
 
-from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.mirrors import MirrorEntry, MirrorExtent
+from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.worker.mirror.transport.mapping import MirrorMapping
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksum import BLOCK_BYTES, checksum

@@ -16,10 +16,8 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from keepstep.errors import KeepstepError
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import SocketCallback
 from keepstep.wire.identity import pid_scope
-from keepstep.wire.mirror_memory import RequestFile
+from keepstep.wire.memory.mirror_memory import RequestFile
 from keepstep.wire.mirrors import (
     MirrorEntry,
     MirrorGet,
@@ -27,6 +25,8 @@ from keepstep.wire.mirrors import (
     MirrorOpen,
     MirrorReply,
 )
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import SocketCallback
 from keepstep.worker.mirror.transport.bodies import GATHER_BYTES, description_checksum, receive_body
 from keepstep.worker.mirror.transport.writer import MirrorError as MirrorError
 from keepstep.worker.mirror.transport.writer import MirrorWriter as MirrorWriter
@@ -46,7 +46,7 @@ class MirrorClient:
         dial: Opens an authenticated connection to the mirror listener of a node, optionally at a given address.
         locate: Returns a JSON list of the nodes that hold a mirror of a rank. It also gets `Fetch.replicas`.
         log: Receives each reason for a slower path or a failed lookup once, on any thread.
-        request_file: See `keepstep.wire.mirror_memory.open_file`.
+        request_file: See `keepstep.wire.memory.mirror_memory.open_file`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A writer's mapping of the mirror that the agent of its own node holds (`keepstep.wire.mirror_memory`)."""
+"""A writer's mapping of the mirror that the agent of its own node holds (`keepstep.wire.memory.mirror_memory`)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 
 import torch
 
-from keepstep.wire import mirror_memory
-from keepstep.wire.mirror_memory import WINDOW_BYTES, RequestFile
+from keepstep.wire.memory import mirror_memory
+from keepstep.wire.memory.mirror_memory import WINDOW_BYTES, RequestFile
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 from keepstep.worker.transfer.same_host import addresses

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from keepstep.errors import KeepstepError, ProtectionError, WireError
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.mirror_memory import RequestFile
+from keepstep.wire.memory.mirror_memory import RequestFile
 from keepstep.wire.mirrors import MAX_KEY_CHARS, MAX_META_BYTES, MirrorEntry, MirrorPut, MirrorReply
+from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.worker.mirror.transport.bodies import (
     GATHER_BYTES,
     LARGE_BYTES,
@@ -78,7 +78,7 @@ class MirrorWriter:
         open_mirror: Opens the main connection, and returns the agent's reply and the mirror's entries.
         join: Opens a data connection, given an address and the writer's number from that reply.
         warn: Tells the user why a slower path is used.
-        request_file: See `keepstep.wire.mirror_memory.open_file`.
+        request_file: See `keepstep.wire.memory.mirror_memory.open_file`.
 
     Attributes:
         failure: "" while it works, "refused" if the agent lacks memory, and otherwise "unreachable".

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.transfer import TransferManifest

@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from keepstep.errors import WireError
-from keepstep.wire import framing
 from keepstep.wire.chunks import Chunk, digests_of, pack_request
 from keepstep.wire.messages import NEWEST, Fetched
+from keepstep.wire.transport import framing
 from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.session import Session
 from keepstep.worker.transfer import StateServer
 

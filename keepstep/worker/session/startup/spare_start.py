@@ -26,10 +26,11 @@ from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_RANK_READ
-from keepstep.wire import codec, framing
-from keepstep.wire.agent_socket import connect_to_agent
+from keepstep.wire import codec
+from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.wire.messages import Fenced, Welcome
-from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.agent_socket import connect_to_agent
 from keepstep.worker.process import input_recorder, local_rank, mode, script_runner
 from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.worker.process.storage_errors import storage_error

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from keepstep.wire.shared_memory import Phase, RankWait, WaitsFor
+from keepstep.wire.memory.shared_memory import Phase, RankWait, WaitsFor
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.session.timeouts import timeout_s

@@ -14,18 +14,18 @@ from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
-from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import RecordSent
-from keepstep.wire.framing import read_frame, write_frame
-from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     Fetch,
     Fetched,
     PeerHello,
 )
-from keepstep.wire.shared_memory import WorkerSegment
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.framing import read_frame, write_frame
+from keepstep.wire.transport.handshake import BANNER_BYTES, CallerHandshake
+from keepstep.wire.transport.tls import TlsFiles
 
 TOKEN = "t" * 32
 OPENED: list[asyncio.StreamWriter] = []

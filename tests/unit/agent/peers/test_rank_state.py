@@ -14,8 +14,8 @@ from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.wire.backup_frames import RecordSent
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import PeerFetch
-from keepstep.wire.shared_memory import WorkerSegment
 
 A, B = "a" * 32, "b" * 32
 

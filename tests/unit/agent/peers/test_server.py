@@ -13,15 +13,15 @@ import pytest
 from keepstep.agent.peers import server as peer_server
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.errors import UsageError, WireError
-from keepstep.wire import handshake
-from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import pack_record
-from keepstep.wire.framing import frame
 from keepstep.wire.messages import (
     Fenced,
     PeerFetch,
     PeerFetched,
 )
+from keepstep.wire.transport import handshake
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.framing import frame
 from tests.support.certificates import Authority
 from tests.unit.agent.peers.cluster import TOKEN, A, Caller, Cluster, Node, open_connection, record, run
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from keepstep.wire.backup_frames import pack_record, unpack_ack
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import write_frame
 from keepstep.wire.messages import (
     StoreReply,
     StoreRequest,
 )
+from keepstep.wire.transport.framing import write_frame
 from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 

@@ -19,7 +19,7 @@ from keepstep.agent.watchdog.sampler import (
     sample_worker,
 )
 from keepstep.agent.workers.pool import WorkerProcess
-from keepstep.wire.shared_memory import RankWait, WaitsFor, WorkerSegment
+from keepstep.wire.memory.shared_memory import RankWait, WaitsFor, WorkerSegment
 from tests.support.waiting import wait_until
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from keepstep.agent.watchdog.timings import INTERVAL_S, TimingReporter
 from keepstep.core.events import ComputeTimed
 from keepstep.core.overhead import OverheadTimed
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 
 
 def test_window_grows_with_the_step_count_up_to_a_hundred(

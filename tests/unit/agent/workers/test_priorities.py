@@ -18,9 +18,9 @@ import pytest
 
 from keepstep.agent.watchdog import sampler
 from keepstep.agent.workers.priorities import LOWEST_FOR_S, BackgroundPriorities
-from keepstep.wire import background
-from keepstep.wire.background import DRILL, LOWEST, NORMAL, REDUCED, SPARE
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory import background
+from keepstep.wire.memory.background import DRILL, LOWEST, NORMAL, REDUCED, SPARE
+from keepstep.wire.memory.shared_memory import Phase
 from tests.support.waiting import wait_until
 
 NOBODY = 65534

@@ -19,9 +19,9 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.types import Generation
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.auth import read_token
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello
+from keepstep.wire.transport.auth import read_token
 from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario
 

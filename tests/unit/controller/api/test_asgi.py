@@ -18,7 +18,7 @@ from keepstep.controller.agents.connection import ON_AUTHENTICATED
 from keepstep.controller.api import asgi, budget, stream, websocket
 from keepstep.controller.api.app import RequireToken
 from keepstep.controller.api.server import Server, bind
-from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until_async
 

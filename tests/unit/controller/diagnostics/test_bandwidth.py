@@ -14,10 +14,10 @@ from typing import Any
 from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.controller.diagnostics.bandwidth import measure_clocks, measure_link, measure_network
-from keepstep.wire.framing import frame
-from keepstep.wire.handshake import BANNER_BYTES, MAGIC
 from keepstep.wire.messages import Answer, Ask
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.framing import frame
+from keepstep.wire.transport.handshake import BANNER_BYTES, MAGIC
+from keepstep.wire.transport.tls import TlsFiles
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until_async
 

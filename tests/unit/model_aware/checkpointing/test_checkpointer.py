@@ -15,7 +15,7 @@ from keepstep.ledger import checkpoints
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors.fingerprint import digests
 from tests.support.checkpoints import flip_bit

@@ -23,7 +23,7 @@ from keepstep.model_aware.checkpointing.resume import load_part
 from keepstep.model_aware.checkpointing.saved_state import RECORD_LOST
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 from tests.support.checkpoints import commit, flip_bit
 

@@ -14,7 +14,7 @@ from torch import nn
 from keepstep.errors import UsageError
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import serialization
 

@@ -19,7 +19,7 @@ from keepstep.errors import UsageError
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, digests_of
-from keepstep.wire.shared_memory import KEPT_RECORDS, WorkerSegment
+from keepstep.wire.memory.shared_memory import KEPT_RECORDS, WorkerSegment
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS, Checks
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.tensor_bytes import device_bytes, host_bytes

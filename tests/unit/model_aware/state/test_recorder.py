@@ -9,7 +9,7 @@ import pytest
 from keepstep.errors import UsageError
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 
 

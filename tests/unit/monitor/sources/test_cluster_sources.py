@@ -25,7 +25,7 @@ from keepstep.monitor.sources.infiniband import InfinibandSource
 from keepstep.monitor.sources.kubernetes import KubernetesSource
 from keepstep.monitor.sources.prometheus import PrometheusSource
 from keepstep.monitor.sources.slurm import SlurmSource
-from keepstep.wire.tls import TlsFiles
+from keepstep.wire.transport.tls import TlsFiles
 from tests.support.certificates import Authority
 from tests.support.health_signals import actions, warnings
 

@@ -21,7 +21,7 @@ from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.mirroring import rank_mirror, sources
 from keepstep.transparent.takeover import recovery
-from keepstep.wire.shared_memory import Phase
+from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.mirror.transport.client import MirrorError
 
 # The worker under test runs rank 1, as worker 1 or as its replacement, worker 4.

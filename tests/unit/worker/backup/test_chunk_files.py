@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.chunks import ChunkWriter
 
 

@@ -23,9 +23,9 @@ from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire import chunks
-from keepstep.wire.address import format_address, parse_address
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import PeerFetch
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.transport.address import format_address, parse_address
 from keepstep.worker.backup import link as backup_link
 from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.backup.client import BackupClient

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.groups.barriers import LocalBarrier
 
 GENERATION = 7

@@ -14,8 +14,9 @@ import pytest
 
 from keepstep.core.events import RecoveryPlanned, Resumed, ScriptFailed, WorkerIdle
 from keepstep.errors import ProtectionError
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
 from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
+from keepstep.wire.transport import framing
 from keepstep.worker.process.agent_client import AgentClient, Identity
 
 WAIT_S = 20.0

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 
 
 @pytest.fixture

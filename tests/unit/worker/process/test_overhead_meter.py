@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.wire.shared_memory import OverheadCause
+from keepstep.wire.memory.shared_memory import OverheadCause
 from keepstep.worker.process import overhead
 
 

@@ -13,7 +13,7 @@ from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
 from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS, Checks
 
 LINEAGE = "0" * 32

@@ -17,10 +17,10 @@ from typing import Any
 
 import torch
 
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import dial
-from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import dial
+from keepstep.wire.transport.listener import ThreadedListener
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.transfer import (
     Received,

@@ -12,10 +12,10 @@ from collections.abc import Callable
 
 import pytest
 
-from keepstep.wire.address import parse_address
-from keepstep.wire.framing import frame, recv_exactly, recv_frame, send_frame
-from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.framing import frame, recv_exactly, recv_frame, send_frame
+from keepstep.wire.transport.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.transfer import (
     TransferError,

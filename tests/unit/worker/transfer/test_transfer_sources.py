@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from keepstep.wire.listener import ThreadedListener
+from keepstep.wire.transport.listener import ThreadedListener
 from keepstep.worker.transfer import (
     TransferCancelledError,
     TransferError,

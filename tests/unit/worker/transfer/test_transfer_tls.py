@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.wire.handshake import MAGIC
+from keepstep.wire.transport.handshake import MAGIC
 from keepstep.worker.transfer import TransferCancelledError, TransferError, fetch_manifest
 from tests.support.certificates import Authority
 from tests.unit.worker.transfer.helpers import (

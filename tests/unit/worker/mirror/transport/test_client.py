@@ -9,8 +9,8 @@ import torch
 
 from keepstep.errors import WireError
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.wire import handshake, listener
-from keepstep.wire.address import parse_address
+from keepstep.wire.transport import handshake, listener
+from keepstep.wire.transport.address import parse_address
 from keepstep.worker.mirror.transport import client as client_module
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorError
 from keepstep.worker.tensors.buffers import view

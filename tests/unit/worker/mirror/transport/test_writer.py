@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from keepstep.wire import mirror_memory
+from keepstep.wire.memory import mirror_memory
 from keepstep.worker.mirror.transport import writer as writer_module
 from keepstep.worker.mirror.transport.bodies import HostBody
 from keepstep.worker.mirror.transport.staging import Staged, Stager
@@ -110,8 +110,8 @@ def deny(*_):
 @pytest.mark.parametrize(
     ("target", "replacement", "reason"),
     [
-        ("keepstep.wire.mirror_memory.create_file", deny, "not allowed here"),
-        ("keepstep.wire.mirror_memory.open_file", deny, "through /proc"),
+        ("keepstep.wire.memory.mirror_memory.create_file", deny, "not allowed here"),
+        ("keepstep.wire.memory.mirror_memory.open_file", deny, "through /proc"),
         (
             "keepstep.worker.mirror.transport.client.pid_scope",
             lambda: "other",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import UsageError
-from keepstep.wire.tls import TlsFiles, check_files, failure_reason, wait_for_rejection
+from keepstep.wire.transport.tls import TlsFiles, check_files, failure_reason, wait_for_rejection
 from tests.support.certificates import Authority
 
 

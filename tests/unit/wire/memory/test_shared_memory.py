@@ -18,7 +18,7 @@ import pytest
 
 from keepstep.errors import WireError
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk
-from keepstep.wire.shared_memory import KEPT_RECORDS, Phase, WorkerSegment
+from keepstep.wire.memory.shared_memory import KEPT_RECORDS, Phase, WorkerSegment
 from tests.support.work import lines_run
 
 LINEAGE = "0123456789abcdef" * 2
@@ -198,15 +198,13 @@ def test_removed_chunk_gives_up_its_memory_and_its_slot(path: str) -> None:
 
 
 def test_module_imports_neither_torch_nor_numpy() -> None:
-    code = (
-        "import keepstep.wire.shared_memory, sys; print([m for m in ('torch', 'numpy') if m in sys.modules])"
-    )
+    code = "import keepstep.wire.memory.shared_memory, sys; print([m for m in ('torch', 'numpy') if m in sys.modules])"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[]"
 
 
 WRITE_FOR_EVER = """
 import hashlib, sys
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.wire.memory.shared_memory import WorkerSegment
 segment = WorkerSegment.open(sys.argv[1])
 step = max((record.step for record in segment.records()), default=-1) + 1
 print("writing", flush=True)

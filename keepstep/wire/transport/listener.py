@@ -1,4 +1,4 @@
-"""A TCP listener that authenticates each connection (`keepstep.wire.handshake`) and serves it on its own thread."""
+"""A TCP listener that authenticates each connection (`keepstep.wire.transport.handshake`) and serves it on its own thread."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable
 
 from keepstep.errors import WireError
-from keepstep.wire import framing
-from keepstep.wire.address import format_address
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.handshake import MAX_GREETING_BYTES, ListenerHandshake
 from keepstep.wire.messages import PeerHello
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.address import format_address
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.handshake import MAX_GREETING_BYTES, ListenerHandshake
 
 MAX_UNAUTHENTICATED = 64  # one more displaces the oldest
 # An idle connection to a lost node is closed after a minute.

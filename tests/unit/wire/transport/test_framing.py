@@ -12,7 +12,14 @@ from collections.abc import Iterator
 import pytest
 
 from keepstep.errors import WireError
-from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame, recv_frame, send_frame, write_frame
+from keepstep.wire.transport.framing import (
+    MAX_FRAME_BYTES,
+    frame,
+    read_frame,
+    recv_frame,
+    send_frame,
+    write_frame,
+)
 
 Pair = tuple[socket.socket, socket.socket]
 

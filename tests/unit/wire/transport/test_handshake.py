@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from keepstep.errors import WireError
-from keepstep.wire.handshake import CallerHandshake, ListenerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello, PeerWelcome
+from keepstep.wire.transport.handshake import CallerHandshake, ListenerHandshake
 
 TOKEN = "t" * 32
 HELLO = PeerHello(version=PROTOCOL_VERSION, node="b", to="127.0.0.1:1", role="agent")

@@ -1,4 +1,4 @@
-"""Opens an authenticated, blocking connection to a listener (`keepstep.wire.handshake`)."""
+"""Opens an authenticated, blocking connection to a listener (`keepstep.wire.transport.handshake`)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import ssl
 from collections.abc import Callable
 
 from keepstep.errors import ProtectionError, WireError
-from keepstep.wire import framing
-from keepstep.wire.address import parse_address
-from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.wire.messages import Fenced, PeerHello
+from keepstep.wire.transport import framing
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.handshake import BANNER_BYTES, CallerHandshake
 
 SocketCallback = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
 

@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from typing import Any, TypeVar
 
 from keepstep.errors import WireError
-from keepstep.wire import codec, framing
+from keepstep.wire import codec
+from keepstep.wire.transport import framing
 
 _Message = TypeVar("_Message")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.wire.address import format_address, parse_address
+from keepstep.wire.transport.address import format_address, parse_address
 
 
 @pytest.mark.parametrize(

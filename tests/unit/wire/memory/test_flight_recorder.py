@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import WireError
-from keepstep.wire import flight_recorder
-from keepstep.wire.flight_recorder import (
+from keepstep.wire.memory import flight_recorder
+from keepstep.wire.memory.flight_recorder import (
     CODES,
     KEPT_CALLS,
     MAX_GROUPS,
@@ -144,7 +144,7 @@ def test_recording_a_call_runs_few_lines(recorder: FlightRecorder) -> None:
 def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:
     path = tmp_path / "worker-1.ring"
     code = (
-        "import os, signal, sys; from keepstep.wire.flight_recorder import FlightRecorder, CODES\n"
+        "import os, signal, sys; from keepstep.wire.memory.flight_recorder import FlightRecorder, CODES\n"
         "g = FlightRecorder.create(sys.argv[1], 1).add_group(); g.begin(0, 'k', '0-1', 2, 0)\n"
         "for n in range(7): g.enter(CODES['allreduce'], n)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from keepstep.errors import ProtectionError
-from keepstep.wire.address import parse_address
-from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.dial import dial
-from keepstep.wire.framing import frame, recv_exactly, recv_frame, send_frame
-from keepstep.wire.handshake import BANNER_BYTES
-from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.transport.address import parse_address
+from keepstep.wire.transport.bulk import BulkConnection
+from keepstep.wire.transport.dial import dial
+from keepstep.wire.transport.framing import frame, recv_exactly, recv_frame, send_frame
+from keepstep.wire.transport.handshake import BANNER_BYTES
+from keepstep.wire.transport.listener import ThreadedListener
 
 TOKEN = "t" * 32
 

@@ -1,0 +1,4 @@
+"""The memory that a worker shares with the agent of its node.
+
+Start with `shared_memory.py`. The tests are in `tests/unit/wire/memory/`.
+"""
