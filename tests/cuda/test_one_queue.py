@@ -68,9 +68,10 @@ def test_shard_whose_mirror_is_lost_is_stashed_after_an_abort(tmp_path: Path) ->
     ],
 )
 def test_job_rolls_back_if_the_abort_does_not_help(tmp_path: Path, queued: str, reason: str) -> None:
-    job = job_of("hsdp", queued, spares=2)
+    job = job_of("hsdp", queued, spares=2, unverified="drills are turned off")
     baseline = shared_baseline(tmp_path / "baseline", job)
-    options = ("--checkpoint-every", "4steps", "--timeouts", "abort=10")
+    # A step that is recorded for a drill waits for the GPU at each collective, so nothing would be queued behind one.
+    options = ("--checkpoint-every", "4steps", "--timeouts", "abort=10", "--drill-interval", "0")
     job = dataclasses.replace(job, options=options, checkpoints=tmp_path / "checkpoints")
     outcome = run_protected(tmp_path / "protected", job, [KILL])
     assert_continues(baseline, outcome)
