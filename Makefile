@@ -51,7 +51,7 @@ STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops=
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard optimizations
 
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
 # the imports and baseline runs of one pytest session.

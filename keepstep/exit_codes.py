@@ -5,9 +5,8 @@ from __future__ import annotations
 # Commands
 EXIT_FAILED = 1
 EXIT_USAGE = 2  # invalid arguments, or a script that uses the API in an unsupported way
-EXIT_NAN = (
-    65  # EX_DATAERR: with --on-nan retry, NaN gradients have recurred, or their step cannot be repeated
-)
+# With --on-nan retry, NaN gradients have recurred, or their step cannot be repeated.
+EXIT_NAN = 65  # EX_DATAERR
 EXIT_UNPROTECTED = 69  # EX_UNAVAILABLE: --require-protection was given, and the job is not protected
 EXIT_INTERNAL = 70  # EX_SOFTWARE: a bug in Keepstep
 EXIT_TEMPFAIL = 75  # EX_TEMPFAIL: no spare or no controller in time, or a migration that is still running
