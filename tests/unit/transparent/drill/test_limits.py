@@ -149,7 +149,7 @@ def test_a_drill_that_is_slow_to_get_the_cpu_asks_again_and_the_rank_waits_longe
         Mock(
             heap=Mock(adopted=()),
             tensors=MagicMock(),
-            collectives=Mock(saves=Mock(any_retained=False), take_traffic=Traffic),
+            collectives=Mock(saves=Mock(any_retained=False), issuer=Mock(take_traffic=Traffic)),
         ),
         0,
     )

@@ -25,7 +25,7 @@ class Rank:
         self.waits = Mock(spent_ns=0, handed_ns=0)
         groups = Mock(waits=self.waits, collectives=0)
         self.session = Mock(generation_number=0, groups=groups, machine=Mock(step_count=0))
-        collectives = Mock(saves=Mock(any_retained=False), take_traffic=Traffic)
+        collectives = Mock(saves=Mock(any_retained=False), issuer=Mock(take_traffic=Traffic))
         self.source = source.DrillSource(
             self.session, Mock(collectives=collectives, heap=Mock(adopted=())), 0
         )
