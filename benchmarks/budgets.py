@@ -103,6 +103,8 @@ BUDGETS = {
         Budget("sharded_recovery_ratio", 0.6, "Transparent mode: recovery of compiled FSDP2 relative to torchrun's restart", RATIO, tolerance=1.5),
         Budget("snapshot_10x_ms", 1.5, "Transparent mode: growth of the snapshot's time with ten times the rows", RATIO, of="snapshot_ms", tolerance=2.5),
         Budget("recovery_speedup", 3, "Transparent mode: recovery speed-up over torchrun", "{:.1f}", at_least=True, tolerance=1.5),
+        Budget("trainer_recovery_steps", 3.5, "Transparent mode: a Trainer recovery, in steps", "{:.2f}", tolerance=1.5),
+        Budget("recovery_over_start", 1.1, "Transparent mode: the slowest recovery of FSDP2, relative to its first start", RATIO, tolerance=1.5),
         Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
     ),
     "sharded": (
@@ -199,7 +201,7 @@ REQUIRED_FIGURES = {
     "transparent": (
         *("step_ratio", "short_step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
         *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
-        *("drill_cpu_ratio", "history_step_ratio"),
+        *("drill_cpu_ratio", "history_step_ratio", "trainer_recovery_steps", "recovery_over_start"),
         *("commit_cpu_ddp", "commit_cpu_fsdp", "commit_cpu_lora", "medium_step_ratio", "long_step_ratio"),
     ),
     "sharded": (

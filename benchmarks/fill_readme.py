@@ -61,6 +61,8 @@ TABLES = {
         "Kill until the next new step, compiled FSDP2: Keepstep, torchrun, ratio": "{sharded_recovery_s:.1f} s, {sharded_restart_s:.1f} s, {sharded_recovery_ratio:.2f}",
         "Kill until the next new step: Keepstep, torchrun": "{recovery_s:.1f} s, {restart_s:.1f} s",
         "Recovery speed-up": "{recovery_speedup:.1f}",
+        "Kill until the next new step, in steps (median of three)": "{trainer_recovery_steps:.2f}",
+        "FSDP2 with a long setup: slowest recovery, first start, ratio": "{slowest_recovery_s:.1f} s, {first_start_s:.1f} s, {recovery_over_start:.2f}",
         "Kill until the next new step, small model: after step 110, after step 1,010": "{early_recovery_s:.1f} s, {late_recovery_s:.1f} s",
         "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
     },
