@@ -66,6 +66,16 @@ TABLES = {
         "Kill until the next new step, small model: after step 110, after step 1,010": "{early_recovery_s:.1f} s, {late_recovery_s:.1f} s",
         "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
     },
+    "optimizations": {
+        "Direct reads on one host: CPU time of a copy": "{same_host_on_cpu_s:.2f} s on, {same_host_off_cpu_s:.2f} s off",
+        "Four sources: a copy at 1 Gbit/s per connection": "{sources_1gbit_on_wall_s:.2f} s on, {sources_1gbit_off_wall_s:.2f} s off",
+        "Four sources: a copy at 5 Gbit/s per connection": "{sources_5gbit_on_wall_s:.2f} s on, {sources_5gbit_off_wall_s:.2f} s off",
+        "Four sources: CPU time of a copy without a limit": "{sources_unlimited_on_cpu_s:.2f} s on, {sources_unlimited_off_cpu_s:.2f} s off",
+        "Prestarted processes: a successor's CPU time in an FSDP2 recovery, without drills": "{prestart_on_cpu_s:.1f} s on, {prestart_off_cpu_s:.1f} s off",
+        "Prestarted processes: duration of that recovery": "{prestart_on_wall_s:.1f} s on, {prestart_off_wall_s:.1f} s off",
+        "CPU priorities: step time during the first drills, relative to later steps": "{priorities_on_slowdown:.2f} on, {priorities_off_slowdown:.2f} off",
+        "CPU priorities: duration of those drills": "{priorities_on_drills_s:.1f} s on, {priorities_off_drills_s:.1f} s off",
+    },
     "sharded": {
         "Step time of plain FSDP2 (median)": "{step_s:.2f} s",
         "Step time relative to that: Keepstep; `dcp.async_save` at every step": "{step_ratio:.3f}; {async_save_ratio:.3f}",
