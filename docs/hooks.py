@@ -1,4 +1,4 @@
-"""MkDocs hooks that add the pages beside the code to the site, so that the manual's links to them work.
+"""MkDocs hooks that add the pages beside the code to the site, so that links to them work.
 
 Links are written for the repository. In the site, docs/ is the root and all other files are under source/.
 """

@@ -143,5 +143,17 @@ def test_index_links_to_every_page() -> None:
     assert linked >= set(DOCS.rglob("*.md")) - {DOCS / "index.md"}
 
 
+def test_manual_needs_no_page_beside_the_code() -> None:
+    manual = [ROOT / "README.md", ROOT / "CHANGELOG.md", *DOCS.rglob("*.md")]
+    assert [relative(path) for path in manual if re.search(r"keepstep/[\w/]*README\.md", read(path))] == []
+
+
+@pytest.mark.parametrize("path", PAGES, ids=relative)
+def test_prose_has_no_term_that_a_plain_one_has_replaced(path: Path) -> None:
+    prose = re.sub(r"(?s)```.*?```|`[^`]*`", "", read(path))
+    terms = r"stand-in|waypoint|omission|holder|attachment|trial|allowance|kinds? of rank"
+    assert re.findall(rf"(?i)\b(?:{terms})s?\b", prose) == []
+
+
 def test_readme_is_short() -> None:
     assert (ROOT / "README.md").stat().st_size < 9000
