@@ -84,7 +84,7 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, bas
     )
     keepstep("report", "--run", outcome.run_dir, "--html", tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
-    assert "transparent mode" in page and "rebuilt from live copies, unverified" in page
+    assert "transparent mode" in page and "restored from live copies, unverified" in page
 
 
 def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(

@@ -324,7 +324,7 @@ def _outcome(incident: Mapping[str, Any]) -> str:
     words = {
         "rebuilt": "rebuilt from mirrors"
         if incident.get("rebuilt_from_mirrors")
-        else "rebuilt from live copies",
+        else "restored from live copies",
         "same_map": "resumed with the same workers",
         "restarted_in_setup": "restarted the script (failure during setup)",
         "rollback": "rolled back",

@@ -79,7 +79,7 @@ def test_incident_list_shows_duration_and_lost_steps(
     assert run(["incidents", "--run", str(run_dir)]) == 0
     output = capsys.readouterr().out
     assert "rank 1: worker 1 was killed by SIGKILL" in output
-    assert "rebuilt from live copies: 2.250 s, 0 steps lost, 1 recomputed" in output
+    assert "restored from live copies: 2.250 s, 0 steps lost, 1 recomputed" in output
 
 
 def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:

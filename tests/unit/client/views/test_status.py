@@ -106,7 +106,7 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
     }
     assert status_view.incident_lines(incident, flags=" --run r", now_s=1190.0) == [
         "incident 3, 3 min ago: rank 1: worker 1 was killed by SIGKILL",
-        "  rebuilt from live copies: 0.250 s, 0 steps lost, 1 recomputed",
+        "  restored from live copies: 0.250 s, 0 steps lost, 1 recomputed",
         "  rank 2 had not entered the collective",
         "  more: keepstep incidents show 3 --run r",
     ]
