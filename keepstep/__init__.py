@@ -1,4 +1,7 @@
-"""Fault tolerance for distributed PyTorch training. The public API is imported lazily."""
+"""Fault tolerance for distributed PyTorch training. The public API is imported lazily.
+
+Tests: `tests/unit/`, `tests/transparent/` and `tests/integration/`.
+"""
 
 from __future__ import annotations
 

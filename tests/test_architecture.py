@@ -93,9 +93,21 @@ def test_every_module_has_a_docstring():
 def test_each_top_level_package_says_where_to_start_reading():
     for path in (ROOT / "keepstep").glob("*/__init__.py"):
         docstring = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
-        names = re.findall(r"`([\w./]+(?:\.py|/))`", docstring)
+        names = re.findall(r"`([\w./]+(?:\.py|/))`", docstring.partition("Tests:")[0])
         assert "Start with" in docstring and names, path
         assert not [name for name in names if not (path.parent / name).exists()], path
+
+
+def test_each_package_names_its_tests():
+    problems = []
+    for path in sorted((ROOT / "keepstep").rglob("__init__.py")):
+        docstring = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8"))) or ""
+        names = re.findall(r"`(tests/[^`]+)`", docstring.partition("Tests:")[2])
+        package = path.parent.relative_to(ROOT)
+        if not names:
+            problems.append(f"{package}: end the docstring with Tests: `tests/...`")
+        problems += [f"{package}: {name} does not exist" for name in names if not (ROOT / name).exists()]
+    assert not problems, "\n".join(problems)
 
 
 def test_only_entry_points_import_integrations(graph):

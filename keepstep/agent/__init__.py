@@ -2,4 +2,6 @@
 
 Start with `agent.py`, which connects the controller to the node's workers. `workers/` starts and ends them,
 `watchdog/` detects hangs, and `peers/` serves other nodes.
+
+Tests: `tests/unit/agent/` and `tests/integration/agent/`.
 """

@@ -2,4 +2,6 @@
 
 Start with `main.py`, which loads the requested command from `commands/`. Commands are declared with
 `declaration.py`, and print through `output.py`.
+
+Tests: `tests/unit/cli/`.
 """

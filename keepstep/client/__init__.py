@@ -2,4 +2,6 @@
 
 Start with `job.py`, which finds a job by its run directory or its controller's address. `views/` formats the
 answers for a terminal.
+
+Tests: `tests/unit/client/`.
 """

@@ -2,4 +2,6 @@
 
 Start with `settings.py`, which declares the settings. `options.py` resolves them and checks them against each
 other.
+
+Tests: `tests/unit/config/`.
 """

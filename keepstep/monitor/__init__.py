@@ -2,4 +2,6 @@
 
 Start with `source.py`, the interface by which `sources/` turns each system's data into signals. `runner.py`
 polls the sources, and `network/` probes the links between nodes.
+
+Tests: `tests/unit/monitor/`.
 """

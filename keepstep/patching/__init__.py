@@ -2,4 +2,6 @@
 
 Start with `patches.py`, which replaces attributes and can undo that. `registry.py` installs the patches for a
 library wholly or not at all.
+
+Tests: `tests/unit/patching/`.
 """

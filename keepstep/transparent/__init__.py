@@ -15,4 +15,6 @@ Start with `hooks.py`, where the script enters Keepstep. Then read `commit.py` f
 - `mirroring/` protects state that has no replica.
 - `checkpointing/` and `changes/` resume a job in a later run.
 - `integrations/` supports other people's libraries.
+
+Tests: `tests/unit/transparent/`, `tests/transparent/` and `tests/stacks/`.
 """

@@ -1,4 +1,9 @@
-"""Message encoding, framing and shared-memory layouts. All formats are versioned and strict; none uses pickle.
+"""Message encoding, framing and shared-memory layouts.
 
-Start with `messages.py`. `codec.py` encodes a message as JSON, and `transport/framing.py` sends it over a socket.
+All formats are versioned and strict; none uses pickle.
+
+Start with `messages.py`. `codec.py` encodes a message as JSON, and `transport/framing.py` sends it over a
+socket.
+
+Tests: `tests/unit/wire/`.
 """

@@ -1,1 +1,4 @@
-"""The agent's connection to the controller, and its part in controller failover."""
+"""The agent's connection to the controller, and its part in controller failover.
+
+Tests: `tests/unit/agent/control/`.
+"""

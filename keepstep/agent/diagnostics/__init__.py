@@ -1,1 +1,4 @@
-"""Collect stacks, flight recorder entries and host readings for an incident."""
+"""Collect stacks, flight recorder entries and host readings for an incident.
+
+Tests: `tests/unit/agent/diagnostics/`.
+"""

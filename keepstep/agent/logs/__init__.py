@@ -1,1 +1,4 @@
-"""Store, index, merge and display worker logs."""
+"""Store, index, merge and display worker logs.
+
+Tests: `tests/unit/agent/logs/`.
+"""

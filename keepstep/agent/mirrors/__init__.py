@@ -1,1 +1,4 @@
-"""Mirrors of other ranks' shards in this node's host memory."""
+"""Mirrors of other ranks' shards in this node's host memory.
+
+Tests: `tests/unit/agent/mirrors/`.
+"""

@@ -1,1 +1,4 @@
-"""One module per `keepstep` command."""
+"""One module per `keepstep` command.
+
+Tests: `tests/unit/cli/`, `tests/unit/client/` and `tests/integration/operations/`.
+"""

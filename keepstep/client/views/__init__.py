@@ -1,1 +1,4 @@
-"""Terminal renderings of job status and incidents, shared by the launcher, tools and commands."""
+"""Terminal renderings of job status and incidents, shared by the launcher, tools and commands.
+
+Tests: `tests/unit/client/views/`.
+"""

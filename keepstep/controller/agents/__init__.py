@@ -1,1 +1,4 @@
-"""The controller's connections to its agents."""
+"""The controller's connections to its agents.
+
+Tests: `tests/unit/controller/agents/`.
+"""

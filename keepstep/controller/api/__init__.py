@@ -1,1 +1,4 @@
-"""The controller's HTTP and WebSocket server."""
+"""The controller's HTTP and WebSocket server.
+
+Tests: `tests/unit/controller/api/`.
+"""

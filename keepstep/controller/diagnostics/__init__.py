@@ -1,1 +1,4 @@
-"""Collect diagnostics from the nodes: incidents, stalls, logs and bandwidth."""
+"""Collect diagnostics from the nodes: incidents, stalls, logs and bandwidth.
+
+Tests: `tests/unit/controller/diagnostics/`.
+"""

@@ -1,1 +1,4 @@
-"""Classify failures and compute the guarantee from a ledger."""
+"""Classify failures and compute the guarantee from a ledger.
+
+Tests: `tests/unit/core/accounting/`.
+"""

@@ -1,1 +1,4 @@
-"""Detect hangs, deadlocks, missing heartbeats and stragglers."""
+"""Detect hangs, deadlocks, missing heartbeats and stragglers.
+
+Tests: `tests/unit/core/detection/`.
+"""

@@ -5,6 +5,8 @@ one worker has committed, and `published` is the number that all ranks are known
 
 To add an event, declare it in one of these modules as `keepstep.core.message` describes, and handle it in
 `keepstep.core.job.machine`.
+
+Tests: `tests/unit/core/test_message.py` and `tests/unit/wire/test_schema.py`.
 """
 
 # ruff: noqa: F403

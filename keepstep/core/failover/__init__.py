@@ -1,1 +1,4 @@
-"""Controller failover: ledger replication and leader election, after Raft."""
+"""Controller failover: ledger replication and leader election, after Raft.
+
+Tests: `tests/unit/core/failover/`.
+"""

@@ -1,1 +1,4 @@
-"""The controller's state machine, and all rules that change `JobState`. Start with `machine.py`."""
+"""The controller's state machine, and all rules that change `JobState`. Start with `machine.py`.
+
+Tests: `tests/unit/core/job/`.
+"""

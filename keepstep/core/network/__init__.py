@@ -1,1 +1,4 @@
-"""Network findings, and the decisions that follow from them."""
+"""Network findings, and the decisions that follow from them.
+
+Tests: `tests/unit/core/network/`.
+"""

@@ -1,1 +1,4 @@
-"""The health policy: rules that turn health signals into alerts, migrations and quarantines."""
+"""The health policy: rules that turn health signals into alerts, migrations and quarantines.
+
+Tests: `tests/unit/core/policy/`.
+"""

@@ -1,1 +1,4 @@
-"""Track which ranks hold equal state, and compare their checksums."""
+"""Track which ranks hold equal state, and compare their checksums.
+
+Tests: `tests/unit/core/replicas/`.
+"""

@@ -1,1 +1,4 @@
-"""Decisions about schedulers and migrations that need no job state."""
+"""Decisions about schedulers and migrations that need no job state.
+
+Tests: `tests/unit/core/scheduling/`.
+"""

@@ -1,1 +1,4 @@
-"""The controller's state: membership, generations, nodes, incidents and configuration."""
+"""The controller's state: membership, generations, nodes, incidents and configuration.
+
+Tests: `tests/unit/core/state/`.
+"""

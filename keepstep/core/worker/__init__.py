@@ -1,1 +1,4 @@
-"""The recovery protocol as one worker runs it."""
+"""The recovery protocol as one worker runs it.
+
+Tests: `tests/unit/core/worker/` and `tests/model/`.
+"""

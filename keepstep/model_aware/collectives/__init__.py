@@ -1,1 +1,4 @@
-"""Process groups that abort the step when a peer is lost, so that it can be retried."""
+"""Process groups that abort the step when a peer is lost, so that it can be retried.
+
+Tests: `tests/unit/model_aware/collectives/`.
+"""

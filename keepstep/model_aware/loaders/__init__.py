@@ -1,1 +1,4 @@
-"""Resumable iteration over data loaders and streams."""
+"""Resumable iteration over data loaders and streams.
+
+Tests: `tests/unit/model_aware/loaders/`.
+"""

@@ -1,1 +1,4 @@
-"""Reset and re-rank DDP, FSDP2, device meshes and pipeline schedules."""
+"""Reset and re-rank DDP, FSDP2, device meshes and pipeline schedules.
+
+Tests: `tests/unit/model_aware/parallel/`.
+"""

@@ -1,5 +1,6 @@
 """The seeded cluster: simulated agents, workers and faults around the production state machines.
 
-Start with `cluster.py`, which runs a scenario of `scenario.py`. The tests are in `tests/sim/` and
-`tests/scenarios/`.
+Start with `cluster.py`, which runs a scenario of `scenario.py`.
+
+Tests: `tests/sim/` and `tests/scenarios/`.
 """

@@ -1,1 +1,4 @@
-"""`keepstep cost`: closed-form and simulated cost of failures."""
+"""`keepstep cost`: closed-form and simulated cost of failures.
+
+Tests: `tests/unit/tools/cost/`.
+"""

@@ -1,4 +1,7 @@
-"""Makes DataLoader iterators with worker processes restorable. See README.md."""
+"""Makes DataLoader iterators with worker processes restorable. See README.md.
+
+Tests: `tests/unit/transparent/loaders/` and `tests/transparent/test_data.py`.
+"""
 
 from keepstep.transparent.loaders.patches import install
 from keepstep.transparent.loaders.rules import after_restore, before_restore

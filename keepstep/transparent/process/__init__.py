@@ -1,5 +1,7 @@
 """Transparent mode: the script's interpreter, environment, clocks and thread pools.
 
 Start with `launch.py` for how the process was started, or `cpython.py` for its frames. Importing this package
-must not import torch. The tests are in `tests/unit/transparent/process/`.
+must not import torch.
+
+Tests: `tests/unit/transparent/process/`.
 """

@@ -1,6 +1,8 @@
 """Keeps a spare's start-up and warm-up from changing the job's files. Must not import torch.
 
 See README.md.
+
+Tests: `tests/unit/transparent/sandbox/` and `tests/transparent/test_files.py`.
 """
 
 from keepstep.transparent.sandbox.lifecycle import (

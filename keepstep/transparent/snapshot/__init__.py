@@ -1,4 +1,7 @@
-"""Snapshots of a rank's Python stack and heap: capture, encoding, comparison and restore."""
+"""Snapshots of a rank's Python stack and heap: capture, encoding, comparison and restore.
+
+Tests: `tests/unit/transparent/snapshot/` and `tests/transparent/test_heap.py`.
+"""
 
 from keepstep.transparent.snapshot.heap import Heap
 from keepstep.transparent.snapshot.images.comparison import Difference, compare, differences

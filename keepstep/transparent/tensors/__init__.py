@@ -1,4 +1,7 @@
-"""Decides where the bytes of every tensor come from in a recovery: the snapshot, a replica or the warm-up."""
+"""Decides where the bytes of every tensor come from in a recovery: the snapshot, a replica or the warm-up.
+
+Tests: `tests/unit/transparent/tensors/` and `tests/transparent/test_tensors.py`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
 """The memory that a worker shares with the agent of its node.
 
-Start with `shared_memory.py`. The tests are in `tests/unit/wire/memory/`.
+Start with `shared_memory.py`.
+
+Tests: `tests/unit/wire/memory/`.
 """

@@ -1,4 +1,6 @@
 """Connections between Keepstep's processes: addresses, frames, authentication and TLS.
 
-Start with `framing.py`, and then `handshake.py`. The tests are in `tests/unit/wire/transport/`.
+Start with `framing.py`, and then `handshake.py`.
+
+Tests: `tests/unit/wire/transport/`.
 """

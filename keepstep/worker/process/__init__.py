@@ -1,1 +1,4 @@
-"""The worker process: its start, its devices, its connection to the agent and its exit."""
+"""The worker process: its start, its devices, its connection to the agent and its exit.
+
+Tests: `tests/unit/worker/process/`.
+"""

@@ -1,1 +1,4 @@
-"""Tensor bytes, checksums, shards and generator state, and the serialization of values that contain tensors."""
+"""Tensor bytes, checksums, shards and generator state, and the serialization of values that contain tensors.
+
+Tests: `tests/unit/worker/tensors/`.
+"""

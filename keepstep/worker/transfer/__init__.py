@@ -1,4 +1,7 @@
-"""State transfer between workers: memory to memory, striped across all live sources, without pickle."""
+"""State transfer between workers: memory to memory, striped across all live sources, without pickle.
+
+Tests: `tests/unit/worker/transfer/`.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""Decide when to save a checkpoint, including the last one before a stop."""
+"""Decide when to save a checkpoint, including the last one before a stop.
+
+Tests: `tests/unit/core/job/checkpointing/`.
+"""

@@ -1,1 +1,4 @@
-"""Assign ranks to workers: spare checks, migration, backfill jobs and preemption."""
+"""Assign ranks to workers: spare checks, migration, backfill jobs and preemption.
+
+Tests: `tests/unit/core/job/scheduling/`.
+"""

@@ -1,1 +1,4 @@
-"""Estimates the offset and drift of every clock from probe timestamps."""
+"""Estimates the offset and drift of every clock from probe timestamps.
+
+Tests: `tests/unit/monitor/network/clocks/`.
+"""

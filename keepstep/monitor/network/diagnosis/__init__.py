@@ -1,1 +1,4 @@
-"""Attributes loss and delay to links and switches."""
+"""Attributes loss and delay to links and switches.
+
+Tests: `tests/unit/monitor/network/diagnosis/`.
+"""

@@ -1,1 +1,4 @@
-"""Finds the links and switches that each probe flow crosses."""
+"""Finds the links and switches that each probe flow crosses.
+
+Tests: `tests/unit/monitor/network/paths/`.
+"""

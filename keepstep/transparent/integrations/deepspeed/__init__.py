@@ -1,4 +1,7 @@
-"""DeepSpeed: the native state of its CPU optimizer, its scratch buffers and the layout of its shards."""
+"""DeepSpeed: the native state of its CPU optimizer, its scratch buffers and the layout of its shards.
+
+Tests: `tests/stacks/test_deepspeed.py`, `tests/stacks/test_offload.py` and `tests/stacks/test_export.py`.
+"""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 from keepstep.transparent.integrations import fused_adam

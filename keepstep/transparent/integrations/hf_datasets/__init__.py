@@ -1,4 +1,7 @@
-"""Hugging Face `datasets`: iterations over streams and tables continue on a replacement."""
+"""Hugging Face `datasets`: iterations over streams and tables continue on a replacement.
+
+Tests: `tests/unit/transparent/loaders/test_streams.py` and `tests/transparent/test_data.py`.
+"""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 from keepstep.transparent.snapshot.declared_types import Treatment, declare_types

@@ -1,4 +1,7 @@
-"""Megatron-Core: its scratch buffers and the layout of its shards."""
+"""Megatron-Core: its scratch buffers and the layout of its shards.
+
+Tests: `tests/cuda/test_megatron.py`.
+"""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 

@@ -1,4 +1,7 @@
-"""MLflow. Start with `tracking`. `private_store` serves warm-ups and drills, and `stored_runs` a replacement."""
+"""MLflow. Start with `tracking`. `private_store` serves warm-ups and drills, and `stored_runs` a replacement.
+
+Tests: `tests/stacks/test_mlflow.py`.
+"""
 
 from keepstep.transparent.external.service import integration_for
 from keepstep.transparent.integrations.mlflow.threads import MlflowSystemMetrics, MlflowTelemetry

@@ -1,4 +1,7 @@
-"""mosaicml-streaming: its datasets continue on a replacement. Start with `datasets`."""
+"""mosaicml-streaming: its datasets continue on a replacement. Start with `datasets`.
+
+Tests: `tests/stacks/test_mosaic.py`.
+"""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 from keepstep.transparent.integrations.mosaic import requirements

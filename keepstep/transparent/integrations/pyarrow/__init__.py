@@ -1,4 +1,8 @@
-"""PyArrow: its readers continue on a replacement, and its writers stay in the sandbox."""
+"""PyArrow: its readers continue on a replacement, and its writers stay in the sandbox.
+
+Tests: `tests/unit/transparent/loaders/test_arrow.py`, `tests/unit/transparent/sandbox/test_containment.py`
+and `tests/transparent/test_data.py`.
+"""
 
 from keepstep.patching.declarations import Adapter, Integration, lazy_installer
 from keepstep.transparent.sandbox.native import FILL, READ, WRITE, FileFunction, register_file_functions

@@ -1,4 +1,7 @@
-"""SQLite: a row is written once although a replacement repeats its statement. Start with `connections`."""
+"""SQLite: a row is written once although a replacement repeats its statement. Start with `connections`.
+
+Tests: `tests/unit/transparent/journal/` and `tests/transparent/test_sqlite.py`.
+"""
 
 from __future__ import annotations
 

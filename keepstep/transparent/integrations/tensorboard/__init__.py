@@ -1,4 +1,8 @@
-"""TensorBoard and tensorboardX in transparent mode. Start with `writers.py`."""
+"""TensorBoard and tensorboardX in transparent mode. Start with `writers.py`.
+
+Tests: `tests/unit/transparent/integrations/test_tensorboard.py`, `tests/transparent/test_files.py` and
+`tests/stacks/test_tensorboardx.py`.
+"""
 
 from keepstep.transparent.external.service import integration_for
 from keepstep.transparent.integrations.tensorboard.writers import TensorBoard, TensorBoardX

@@ -1,4 +1,10 @@
-"""TRL's generation with vLLM, in transparent mode: `resource` for a server, and `colocated` for engines in the ranks."""
+"""TRL's generation with vLLM, in transparent mode.
+
+`resource` is for a server, and `colocated` for engines in the ranks.
+
+Tests: `tests/unit/transparent/integrations/test_trl.py`,
+`tests/unit/transparent/integrations/test_trl_colocated.py` and `tests/transparent/test_rollouts.py`.
+"""
 
 from keepstep.transparent.external.service import integration_for
 from keepstep.transparent.integrations.trl.colocated import ColocatedEngines

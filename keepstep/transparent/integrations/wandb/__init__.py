@@ -1,4 +1,9 @@
-"""Weights & Biases. `silence` needs only the library's public names, so it also works in releases that `runs` does not."""
+"""Weights & Biases.
+
+`silence` needs only the library's public names, so it also works in releases that `runs` does not.
+
+Tests: `tests/unit/transparent/integrations/test_trackers.py` and `tests/transparent/test_files.py`.
+"""
 
 from keepstep.transparent.external.service import integration_for
 from keepstep.transparent.integrations.wandb.runs import WandbRuns

@@ -1,1 +1,7 @@
-"""The data format of a snapshot: its nodes, their encoding as pages, and the comparison of two. Start with `nodes`."""
+"""The data format of a snapshot: its nodes, their encoding as pages, and the comparison of two.
+
+Start with `nodes`.
+
+Tests: `tests/unit/transparent/snapshot/test_capture.py` and
+`tests/unit/transparent/snapshot/test_restore.py`.
+"""

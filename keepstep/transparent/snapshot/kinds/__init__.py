@@ -1,1 +1,5 @@
-"""The kinds of objects. Each kind describes an object as a node, and builds an object from such a node."""
+"""The kinds of objects. Each kind describes an object as a node, and builds an object from such a node.
+
+Tests: `tests/unit/transparent/snapshot/test_types.py` and
+`tests/unit/transparent/snapshot/test_referents.py`.
+"""

@@ -1,4 +1,6 @@
 """Transparent mode: the script's optimizers, and how each of them behaves at a commit point.
 
-Start with `optimizers.py`. The tests are in `tests/unit/transparent/tensors/optim/`.
+Start with `optimizers.py`.
+
+Tests: `tests/unit/transparent/tensors/optim/` and `tests/stacks/test_optimizers.py`.
 """

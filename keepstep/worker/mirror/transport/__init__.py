@@ -1,4 +1,6 @@
 """Carries entries between a worker and the agent that holds its mirror, in both modes.
 
-Start with `uplink.py`, and then `client.py`. The tests are in `tests/unit/worker/mirror/transport/`.
+Start with `uplink.py`, and then `client.py`.
+
+Tests: `tests/unit/worker/mirror/transport/`.
 """

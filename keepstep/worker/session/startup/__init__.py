@@ -1,5 +1,6 @@
 """How a rank or a spare joins its job, in both modes. Importing this package must not import torch.
 
-Start with `joining.py`, or with `spare_start.py` for a worker that has no rank yet. The tests are in
-`tests/unit/worker/session/startup/`.
+Start with `joining.py`, or with `spare_start.py` for a worker that has no rank yet.
+
+Tests: `tests/unit/worker/session/startup/`.
 """
