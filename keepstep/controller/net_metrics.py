@@ -166,17 +166,17 @@ def _suspect_metrics(summary: Summary) -> Iterator[Metric]:
 def _delay_metrics(hosts: Mapping[str, HostSummary]) -> Iterator[Metric]:
     yield _worst_hosts(
         "keepstep_net_delay_p50_seconds",
-        "Median one-way delay to the host from its slowest peer.",
+        "Median one-way delay to the host from the slowest sender.",
         {name: host.p50_s for name, host in hosts.items()},
     )
     yield _worst_hosts(
         "keepstep_net_delay_p99_seconds",
-        "99th percentile of the one-way delay to the host from its slowest peer.",
+        "99th percentile of the one-way delay to the host from the slowest sender.",
         {name: host.p99_s for name, host in hosts.items()},
     )
     yield _worst_hosts(
         "keepstep_net_queueing_seconds",
-        "Median minus minimum delay to the host from its most congested peer.",
+        "Median minus the lowest recent delay to the host from the most congested sender.",
         {name: host.queueing_s for name, host in hosts.items()},
     )
 

@@ -1,7 +1,7 @@
 """Verify the hash chain of a Keepstep ledger: python3 verify_ledger.py LEDGER [HEAD ...]
 
 Standalone, for Python 3.9 or later. Reports the first altered, removed or moved entry. Each HEAD is a hash
-that was logged earlier, which a rewritten chain cannot contain. See keepstep/ledger/README.md for the format.
+that was logged earlier, which a rewritten chain cannot contain. docs/reference/run-directory.md has the format.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Classify a failure's cause, outcome and cost from the ledger alone, so that anyone can reproduce the
 result.
 
-The documentation of the guarantee lists these rules in the same order. Doubt never raises the rate: what lost
+docs/reference/guarantee.md states these rules for users. Doubt never raises the rate: what lost
 progress counts unless the script demonstrably caused it, and what lost none counts only if something failed.
 The values of `Cause` and `FailureOutcome`, and the strings matched here, appear in ledgers and reports and cannot
 change.

@@ -80,7 +80,7 @@ MISPLACED_MESSAGES = {
     ScriptPlace.FINISH: (
         "{name} inside run.finish(): only rank 0 runs that function. Move code that needs all ranks, "
         "such as gathering a sharded model's state dict, into `with step.aside():` of one extra step "
-        "(docs/guides/checkpoints.md)."
+        "(docs/guides/model-aware/training-script.md#saving-a-sharded-model)."
     ),
 }
 

@@ -128,7 +128,7 @@ def _sources(analysis: CostAnalysis) -> list[str]:
         "from a failure to the first new step. λ: failure rate of one group. q: share of failures "
         "that live migration resolves if a spare is available. r: duration of a migration. o: its "
         "step time overhead. L: time until a failed machine is a spare again. B: share of failures "
-        "that find no spare, by Erlang's formula. See keepstep/tools/cost/README.md.",
+        "that find no spare, by Erlang's formula.",
         "Goodput is the share of time spent on new steps. The next column is a simulation of the same "
         f"job; they differ by {worst:.1%} at most.",
         "Strategies without spares assume that a replacement machine is found within the restart "

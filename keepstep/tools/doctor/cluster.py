@@ -114,7 +114,9 @@ def _clocks(clocks: Sequence[dict[str, Any]]) -> Iterator[Check]:
 
 def _clock_check(name: str, found: str, ahead_s: float, error_s: float) -> Check:
     far = abs(ahead_s) - error_s > MAX_CLOCK_OFFSET_S
-    fix = "synchronize the clocks (chrony): logs and timelines of several nodes are merged by time"
+    fix = (
+        "synchronize the clocks (chrony): recoveries compare the times of files, and logs are merged by time"
+    )
     return Check(name, "warning" if far else "ok", found, fix)
 
 

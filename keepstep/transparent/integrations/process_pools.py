@@ -17,7 +17,7 @@ _TYPES = {
         queues shared_memory""",
 }
 _HANDLES = "counters and handles of this process's workers"
-_PURPOSE = "A replacement keeps its own pools. Managers, queues and pipes in variables are reported."
+_PURPOSE = "A replacement keeps its own process pools. Managers, queues and pipes in variables are reported."
 
 
 def _declare(package: str) -> None:
@@ -42,7 +42,7 @@ INTEGRATIONS = (
         name="joblib",
         distributions=("joblib",),
         tested=("1.6",),
-        purpose="A replacement keeps its own pool.",
+        purpose="A replacement keeps its own process pool.",
         declare=functools.partial(exempt, "joblib.externals.loky", _HANDLES),
     ),
 )
