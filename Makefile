@@ -73,7 +73,7 @@ SHARE_10 := test-cuda PART=1/4
 SHARE_11 := test-cuda PART=2/4
 SHARE_12 := test-cuda PART=3/4
 SHARE_13 := test-cuda PART=4/4
-SHARE_14 := test-schedulers
+SHARE_14 := test-schedulers test-slow
 SHARE_15 := test-wheel
 SHARE_16 := test-python-3.12
 SHARE_17 := test-python-3.13 test-python-3.14

@@ -24,13 +24,16 @@ from keepstep.sim.cluster.run import run_seed
 from keepstep.sim.cluster.scenario import FAULT_KINDS, NODE_KINDS, Scenario, ScenarioFault, generate_scenario
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 
-SEEDS, PARTS = 10_000, 3  # one part per `make test-slow` process; together they take under a minute
+SEEDS = 10_000
+PARTS = 5  # the gate runs the first
 MUTANT_SEEDS = 2_000
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize(
+    "part", [0, *(pytest.param(part, marks=pytest.mark.extended) for part in range(1, PARTS))]
+)
 def test_invariants_hold_and_all_jobs_finish(part: int) -> None:
     generations, seeds = 0, range(part, SEEDS, PARTS)
     for outcome in map(run_seed, seeds):

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-SLOW_MARKERS = frozenset({"slow", "integration", "chaos"})
-UNIT_LANES = ("quick", "slow")  # all their tests are in the gate
+SLOW_MARKERS = frozenset({"slow", "extended", "integration", "chaos"})
+UNIT_LANES = ("quick", "slow")  # their tests are in the gate, unless they are marked `extended`
 
 # The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
 PATHS = {

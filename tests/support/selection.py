@@ -1,7 +1,9 @@
 """The pytest plugin that selects tests by lane, suite and part.
 
-The gate has the lanes of unit tests, and the cases that docs/promises.md names. The extended suite has all other
-tests. Nothing here depends on the machine, and nothing imports Keepstep, because the wheel lane must not.
+The gate has the unit tests that are not marked `extended`, and the cases that docs/promises.md names. The extended
+suite has all other tests.
+
+Nothing here depends on the machine, and nothing imports Keepstep, because the wheel lane must not.
 """
 
 from __future__ import annotations
@@ -91,7 +93,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         lane = lanes.lane_of(item.nodeid, (marker.name for marker in item.iter_markers()))
         item.user_properties += [("lane", lane), ("nodeid", item.nodeid)]  # for durations.py
-        suite = GATE if lane in lanes.UNIT_LANES or _proof_of(item) else EXTENDED
+        is_unit_test_of_gate = lane in lanes.UNIT_LANES and not item.get_closest_marker(EXTENDED)
+        suite = GATE if is_unit_test_of_gate or _proof_of(item) else EXTENDED
         is_selected = (
             lane in (config.getoption("lane") or lanes.PATHS)
             and config.getoption("suite") in (None, suite)

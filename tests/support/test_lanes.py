@@ -53,7 +53,7 @@ def test_nightly_shares_run_every_part_of_every_other_lane() -> None:
     shares = workflow["jobs"]["extended"]["strategy"]["matrix"]["share"]
     found = parts_by_lane("test-extended")
     assert found == parts_by_lane("test-extended", f"SHARE={' '.join(map(str, shares))}")
-    assert found.keys() == lanes.PATHS.keys() - lanes.UNIT_LANES
+    assert found.keys() == lanes.PATHS.keys() - {"quick"}
     for parts in found.values():
         assert parts == {f"{number + 1}/{len(parts)}" for number in range(len(parts))}
 

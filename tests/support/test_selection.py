@@ -31,6 +31,7 @@ def run_pytest(folder, *options, jobs=JOBS, cases=CASES):
         "docs/promises.md": f"# Promises\n\n| Promise | Test |\n|---|---|\n| No step is lost | {cases} |\n",
         "tests/transparent/test_jobs.py": jobs,
         "tests/unit/test_unit.py": "def test_unit(): pass",
+        "tests/unit/test_seeds.py": "import pytest\n@pytest.mark.extended\ndef test_more_seeds(): pass",
         "pytest.ini": "",
     }
     for name, text in files.items():

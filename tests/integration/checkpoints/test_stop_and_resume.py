@@ -168,15 +168,25 @@ def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job,
     job.launchers[0].terminate()
     step = assert_saved_last_step(job, "rescue", [143, -9])
 
-    # The job is killed in the middle of a save. The same command resumes from the checkpoint before it.
     job.start("--checkpoint-every", "3steps")
     torn = stall_next_save(job)
     assert_resumed(job, step)
+    kill_and_resume_before(job, torn, baseline("fsdp"))
+
+
+def test_job_that_is_killed_while_saving_resumes_from_the_previous_checkpoint(tmp_path, baseline):
+    with CheckpointedJob(tmp_path, "transparent", "fsdp") as job:
+        job.start("--checkpoint-every", "3steps")
+        kill_and_resume_before(job, stall_next_save(job), baseline("fsdp"))
+
+
+def kill_and_resume_before(job, torn, expected):
+    """Kill the job in the middle of the save `torn`. The same command resumes from the checkpoint before it."""
     job.kill()
     previous = list_checkpoints(job.checkpoints)[0]
     assert previous.name < torn.name and list(torn.glob("*.distcp"))
     job.start("--checkpoint-every", "3steps")
-    assert job.finish() == baseline("fsdp")
+    assert job.finish() == expected
     assert job.notes("resumed")[0]["name"] == previous.name and not torn.exists()
 
 
