@@ -25,7 +25,8 @@ RUN_TIME = (
     ("run time s", "finish_s", ".1f"),
     ("÷ plain", "finish_ratio", ".2f"),
     ("÷ plain, without the hang", "finish_ratio_without_hang", ".2f"),
-    ("step ÷ plain", "step_ratio", ".2f"),
+    ("early step ÷ plain", "step_ratio", ".2f"),
+    ("steady step ÷ plain", "steady_step_ratio", ".2f"),
     ("tokens/s ÷ plain", "tokens_ratio", ".2f"),
 )
 LOST_TIME = (
@@ -48,7 +49,8 @@ ADVANTAGES = (
     ("Finishes sooner without the hang", "finish_ratio_without_hang", "{:.2f} × plain", -1),
     ("Recovers sooner from a kill", "kill_s", "{:.2f} s", -1),
     ("Recovers sooner from the hang", "hang_s", "{:.2f} s", -1),
-    ("Has shorter steps without failures", "step_ratio", "{:.2f} × plain", -1),
+    ("Has shorter early steps", "step_ratio", "{:.2f} × plain", -1),
+    ("Has shorter steady steps", "steady_step_ratio", "{:.2f} × plain", -1),
     ("Trains on more tokens per second", "tokens_ratio", "{:.2f} × plain", 1),
     ("Has higher goodput", "goodput", "{:.0%}", 1),
     ("Recomputes fewer steps", "recomputed", "{:.0f}", -1),
@@ -56,13 +58,14 @@ ADVANTAGES = (
     ("Needs fewer changed lines", "lines", "{:.0f}", -1),
 )
 
-COLUMNS = """\
+COLUMNS = f"""\
 | Column | Meaning |
 |---|---|
 | run time | From the start of the first step to the end of the last, without startup |
 | ÷ plain | Ratio to the plain run of the same round |
 | without the hang | The run time minus the time lost to the hang |
-| step | Median step time before the first fault |
+| early step | Median step time before the first fault. It includes the start of spares, and Keepstep's first drills. |
+| steady step | Mean time of the last {SYSTEMS[0].steady_steps} steps, with their checkpoints. By then torchft has lost its stopped replica, so one process fewer shares the cores. |
 | lost | Recovery time minus one step, which is useful work |
 | hang's share | Of the time lost to the kills and the hang together |
 | longer than plain | Also includes slower steps, checkpoints, the startup of replacements and drift in the machine's speed |
@@ -337,7 +340,8 @@ def write_long_steps(
         "\n".join(better_than_ours(runs, "keepstep-transparent") or [otherwise]),
         "## Method",
         conditions(runs, plan),
-        f"The [method and the columns]({PAGE.name}#method) are the same, with two changes for the longer steps. The "
+        f"The [method and the columns]({PAGE.name}#method) are the same, with three changes for the longer steps. The "
+        f"steady step is the mean of the last {LONG_SYSTEMS[0].steady_steps}. The "
         f"collectives of torchft and NVRx time out after {LONG_TIMEOUT_S} s, and NVRx saves every {LONG_SAVE_EVERY} steps.",
     ]
     (folder / LONG_PAGE.name).write_text("\n\n".join(filter(None, blocks)) + "\n", encoding="utf-8")

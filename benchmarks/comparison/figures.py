@@ -34,6 +34,7 @@ class Result:
     failure: str = ""
     finish_s: float = 0.0
     step_s: float = 0.0  # median, before the first fault
+    steady_step_s: float = 0.0  # mean, at the end of the run
     recoveries_s: list[float] = field(default_factory=list)
     hangs: list[bool] = field(default_factory=list)
     recomputed: int = 0
@@ -70,11 +71,13 @@ def result_of(system: System, outcome: Outcome, steps: int, faults: Sequence[Fau
     counted = {(line.step, line.shard): line for line in lines}  # the last one counts
     finish_s = lines[-1].ended_s - begun_s
     first_fault_s = min(outcome.fault_times_s, default=float("inf"))
+    finished_steps = progress(lines, begun_s)
     return Result(
         name=system.name,
         title=system.title,
         finish_s=finish_s,
         step_s=median_step_s(lines, first_fault_s),
+        steady_step_s=steady_step_s(finished_steps, system.steady_steps),
         recoveries_s=[recovery_s(lines, at_s) for at_s in outcome.fault_times_s],
         hangs=[fault.signal == signal.SIGSTOP for fault in faults],
         recomputed=len({line.step for line in lines if line is not counted[line.step, line.shard]}),
@@ -84,7 +87,7 @@ def result_of(system: System, outcome: Outcome, steps: int, faults: Sequence[Fau
         lines=changed_lines(HERE / system.script),
         last_loss=mean(float.fromhex(line.loss) for (step, _), line in counted.items() if step == steps - 1),
         losses={f"{step}/{shard}": line.loss for (step, shard), line in counted.items()},
-        progress=progress(lines, begun_s),
+        progress=finished_steps,
     )
 
 
@@ -103,6 +106,14 @@ def median_step_s(lines: list[Step], until_s: float) -> float:
     """Return the median step time in seconds before `until_s`, skipping the first five steps."""
     ends = [line.ended_s for line in lines if line.shard == 0 and line.ended_s < until_s][5:]
     return median(after - before for before, after in zip(ends, ends[1:], strict=False))  # noqa: RUF007
+
+
+def steady_step_s(finished_steps: list[tuple[float, int]], count: int) -> float:
+    """Return the mean time of the last `count` steps. Unlike a median, it includes periodic work such as saves."""
+    window = finished_steps[-count - 1 :]
+    begun_s, first_step = window[0]
+    ended_s, last_step = window[-1]
+    return (ended_s - begun_s) / (last_step - first_step)
 
 
 def recovery_s(lines: list[Step], fault_s: float) -> float:
@@ -182,6 +193,7 @@ RELATIVE: dict[str, Callable[[Result, Result], float]] = {
     "finish_ratio_without_hang": lambda run, plain: (run.finish_s - run.lost_s(hang=True)) / plain.finish_s,
     "extra_s": lambda run, plain: run.finish_s - plain.finish_s,
     "step_ratio": lambda run, plain: run.step_s / plain.step_s,
+    "steady_step_ratio": lambda run, plain: run.steady_step_s / plain.steady_step_s,
     "tokens_ratio": lambda run, plain: run.tokens_per_s / plain.tokens_per_s,
     "data_share": data_share,
     "identical": identical,
@@ -196,6 +208,8 @@ KEYS = {
     "finish_ratio_{}": "finish_ratio",
     "finish_ratio_without_hang_{}": "finish_ratio_without_hang",
     "step_ratio_{}": "step_ratio",
+    "steady_step_ratio_{}": "steady_step_ratio",
+    "{}_lines": "lines",
     "data_share_{}": "data_share",
 }
 

@@ -34,7 +34,8 @@ POLL_S, MEMORY_EVERY_S, LAST_SHARDS_S = 0.02, 2.0, 1.0
 class System:
     """One way to run the job. If `peer`, it needs the peer environment.
 
-    `hang_timeout` says how the system notices a stopped process.
+    `hang_timeout` says how the system notices a stopped process. The last `steady_steps` give the steady step time.
+    They are a whole number of checkpoint intervals, and begin after the last recovery.
     """
 
     name: str
@@ -46,6 +47,7 @@ class System:
     spares: int = 0
     faults: bool = True
     hang_timeout: str = ""
+    steady_steps: int = 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -85,7 +85,8 @@ LONG_FAULTS = tuple(replace(fault, step=step) for fault, step in zip(FAULTS, (15
 
 def _with_long_steps(name: str, **variables: str) -> System:
     [system] = [system for system in SYSTEMS if system.name == name]
-    return replace(system, environment={**system.environment, **variables, "PEERS_BATCH": str(LONG_BATCH)})
+    environment = {**system.environment, **variables, "PEERS_BATCH": str(LONG_BATCH)}
+    return replace(system, environment=environment, steady_steps=2 * LONG_SAVE_EVERY)
 
 
 LONG_SYSTEMS = (

@@ -31,6 +31,14 @@ def test_recovery_time_includes_recomputed_steps() -> None:
     assert peers_figures.OWN["goodput"](found) == pytest.approx(40 / 49.9)
 
 
+def test_steady_step_time_includes_checkpoints_but_no_earlier_recovery() -> None:
+    lines = steps(range(20), 0)
+    for first in range(20, 60, 10):  # each save takes 2 s
+        lines += steps(range(first, first + 10), 100 + 1.2 * first)
+    found = peers_figures.result_of(SYSTEM, Outcome(steps=lines, fault_times_s=[20.0]), 60, [KILL])
+    assert (found.step_s, found.steady_step_s) == pytest.approx((1.0, 1.2))
+
+
 def test_identical_compares_the_last_loss_of_each_step_bit_for_bit() -> None:
     plain = peers_figures.result_of(SYSTEM, Outcome(steps=steps(range(20), 0)), steps=20)
     again = steps(range(10), 0, loss="0x1.1p+1") + steps(range(20), 30)
@@ -68,6 +76,7 @@ def run(name: str, number: int, finish_s: float, *recoveries_s: float) -> peers_
         round=number,
         finish_s=finish_s,
         step_s=1.0,
+        steady_step_s=1.0,
         recoveries_s=list(recoveries_s),
         hangs=[False, False, True][: len(recoveries_s)],
         losses={"0/0": "0x1"},
