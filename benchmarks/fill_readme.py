@@ -1,4 +1,4 @@
-"""Write the tables of benchmarks/README.md and the headline figures of the README and the manual.
+"""Write the tables of benchmarks/README.md, the README's comparison and the manual's step times.
 
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
@@ -17,12 +17,11 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-from benchmarks import budgets, peers_page
+from benchmarks import budgets
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
 RESULTS = ROOT / "benchmarks" / "README.md"
-COMPARISONS = (peers_page.PAGE, peers_page.LONG_PAGE)
 SUMMARY = ROOT / "docs" / "benchmarks.md"
 
 # For each benchmark: label -> format string over the benchmark's figures.
@@ -233,40 +232,30 @@ TABLES = {
     },
 }
 
-# The README's rows: benchmark, label, and one format string for the three columns of README_HEADER.
-HEADLINES = (
-    (
-        "peers",
-        "Small GPT: from killing a rank to the next new step",
-        "{keepstep_transparent_kill_s:.1f} s | {keepstep_kill_s:.1f} s | {torchrun_kill_s:.1f} s",
-    ),
-    (
-        "peers",
-        "Small GPT: step time before the first fault, relative to plain DDP",
-        "{step_ratio_keepstep_transparent:.2f}× | {step_ratio_keepstep:.2f}× | {step_ratio_torchrun:.2f}×",
-    ),
-    (
-        "transparent",
-        "Hugging Face Trainer: from killing a rank to the next new step",
-        "{recovery_s:.1f} s | unsupported | {restart_s:.1f} s",
-    ),
-    (
-        "transparent",
-        "Hugging Face Trainer: step time without failures, relative to torchrun",
-        "{step_ratio:.2f}× | unsupported | 1×",
-    ),
-    (
-        "peers",
-        "Finished steps lost",
-        " | ".join(
-            f"{{{system}_steps_lost:.0f}} in {{{system}_faults:.0f}} faults"
-            for system in ("keepstep_transparent", "keepstep", "torchrun")
-        ),
-    ),
-)
+
+def _compared(system: str, *, has_run_on_gpus: bool) -> str:
+    """Return the format string of a system's cells under README_HEADER, over the figures of peers.py."""
+    cells = (
+        f"{{{system}_lines:.0f}}",
+        f"{{{system}_kill_s:.1f}} s",
+        f"{{{system}_recomputed:.0f}}",
+        f"{{steady_step_ratio_{system}:.2f}}×",
+        f"{{finish_ratio_{system}:.2f}}×",
+        "Yes" if has_run_on_gpus else "**No**",
+    )
+    return " | ".join(cells)
+
+
+HEADLINES = {
+    "Keepstep, transparent": _compared("keepstep_transparent", has_run_on_gpus=False),
+    "Keepstep, model-aware": _compared("keepstep", has_run_on_gpus=False),
+    "torchrun with checkpoints": _compared("torchrun", has_run_on_gpus=True),
+    "torchft with a spare": _compared("torchft", has_run_on_gpus=True),
+    "NVRx in-process restart": _compared("nvrx", has_run_on_gpus=True),
+}
 README_HEADER = (
-    "| Measurement | Transparent mode (default) | Model-aware mode | torchrun, restarting from checkpoints |",
-    "|---|---|---|---|",
+    "| System | Lines to change | A kill costs | Steps lost | Steady step time | Whole run | Has run on GPUs |",
+    "|---|---|---|---|---|---|---|",
 )
 # The manual's table of transparent mode by step time, from the figures of transparent.py.
 STEP_TIMES = {
@@ -275,6 +264,7 @@ STEP_TIMES = {
     "Small GPT, 16 times the batch": "{long_step_s:.2f} s | {long_step_ratio:.2f}×",
     "Hugging Face Trainer, distilgpt2": "{step_s:.2f} s | {step_ratio:.2f}×",
 }
+STEP_RATIO_NOISE = 0.05  # of two jobs that take turns
 STEP_TIMES_HEADER = ("| Job | Step under torchrun | Step under Keepstep |", "|---|---|---|")
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
@@ -352,30 +342,36 @@ def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
     return replace_block(text, "sources", sources(text, results))
 
 
+def describe_overhead(ratio: float) -> str:
+    return f"adds {ratio - 1:.0%}" if ratio > 1 + STEP_RATIO_NOISE else "adds no measurable time"
+
+
 def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
-    rows = []
-    for benchmark, label, template in HEADLINES:
-        if benchmark in results:
-            rows.append(row(label, template, results[benchmark]))
-        else:
-            rows += [line for line in text.splitlines() if line.startswith(f"| {label} |")]
-    return replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
+    if "peers" in results:
+        rows = [row(label, template, results["peers"]) for label, template in HEADLINES.items()]
+        text = replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
+    if "transparent" in results:
+        figures = results["transparent"]["figures"]
+        sentence = (
+            "[Timed in turns with torchrun](docs/benchmarks.md#overhead-by-step-time), which is less noisy, "
+            f"transparent mode {describe_overhead(figures['short_step_ratio'])} "
+            f"to steps of {figures['short_step_s']:.2f} s.\n"
+            f"It {describe_overhead(figures['step_ratio'])} "
+            f"to Hugging Face Trainer's steps of {figures['step_s']:.0f} s."
+        )
+        text = replace_block(text, "overhead", sentence)
+    return text
 
 
 def update_summary(text: str, results: dict[str, dict[str, Any]]) -> str:
-    """Update the headline figures and the step times, and copy the run times from the comparisons' pages."""
-    for page in COMPARISONS:
-        section = page.read_text(encoding="utf-8").partition("## Run time")[2].partition("## ")[0]
-        run_times = section.partition("![")[0].strip()  # the table and its notes, without the chart
-        text = replace_block(text, page.stem, run_times)
-    if "transparent" in results:
-        rows = [row(label, template, results["transparent"]) for label, template in STEP_TIMES.items()]
-        text = replace_block(text, "step-times", "\n".join([*STEP_TIMES_HEADER, *rows]))
-    return update_readme(text, results)
+    if "transparent" not in results:
+        return text
+    rows = [row(label, template, results["transparent"]) for label, template in STEP_TIMES.items()]
+    return replace_block(text, "step-times", "\n".join([*STEP_TIMES_HEADER, *rows]))
 
 
 def main(folder: Path) -> None:
-    names = sorted({*TABLES, *(benchmark for benchmark, _, _ in HEADLINES)})
+    names = sorted({*TABLES, "peers"})
     paths = [folder / f"{name}.json" for name in names]
     results = {path.stem: json.loads(path.read_text()) for path in paths if path.exists()}
     if not results:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import budgets, fill_readme
+from benchmarks import budgets, fill_readme, peers_page
 
 README = fill_readme.README.read_text(encoding="utf-8")
 RESULTS = fill_readme.RESULTS.read_text(encoding="utf-8")
@@ -46,19 +46,23 @@ def test_rerun_changes_only_its_own_rows_and_commit() -> None:
     ]
 
 
+def test_readme_reports_an_overhead_within_the_noise_as_none() -> None:
+    figures = {"short_step_s": 0.2, "short_step_ratio": 1.16, "step_s": 4.0, "step_ratio": 0.94}
+    page = fill_readme.update_readme(README, {"transparent": {"figures": figures}})
+    assert "adds 16% to steps of 0.20 s" in page and "adds no measurable time to Hugging Face" in page
+
+
 def test_rerun_changes_only_its_own_headlines() -> None:
-    before = fill_readme.update_readme(
-        README, {name: {"figures": {}} for name, _, _ in fill_readme.HEADLINES}
-    )
-    figures = {"keepstep_transparent_steps_lost": 0, "keepstep_transparent_faults": 9}
-    [line] = changed_lines(before, fill_readme.update_readme(before, {"peers": {"figures": figures}}))
-    assert line.startswith("| Finished steps lost | 0 in 9 faults |")
+    before = fill_readme.update_readme(README, {"peers": {"figures": {}}})
+    after = fill_readme.update_readme(before, {"peers": {"figures": {"nvrx_lines": 57}}})
+    [line] = changed_lines(before, after)
+    assert line.startswith("| NVRx in-process restart | 57 |")
 
 
 def test_every_row_is_on_its_page() -> None:
     labels = [label for rows in fill_readme.TABLES.values() for label in rows]
     assert [label for label in labels if f"| {label} |" not in RESULTS] == []
-    assert [label for _, label, _ in fill_readme.HEADLINES if f"| {label} |" not in README] == []
+    assert [label for label in fill_readme.HEADLINES if f"| {label} |" not in README] == []
     assert "not measured" not in fill_readme.update_readme(README, ALL)
 
 
@@ -66,11 +70,29 @@ def test_page_lists_the_published_misses() -> None:
     assert fill_readme.update_results(RESULTS, {}) == RESULTS
 
 
-def test_manual_has_the_figures_of_the_readme_and_the_comparison() -> None:
-    summary = fill_readme.SUMMARY.read_text(encoding="utf-8")
-    assert fill_readme.update_summary(summary, {}) == summary, "run benchmarks/fill_readme.py"
-    for _, label, _ in fill_readme.HEADLINES:
-        assert all(line in summary for line in README.splitlines() if line.startswith(f"| {label} |"))
+def table_cells(page: str, label: str) -> dict[str, str]:
+    """Return the cells of the rows named `label` in all tables of a page, by their headings."""
+    cells = {}
+    for block in page.split("\n\n"):
+        headings, *rows = (line.strip("| ").split(" | ") for line in block.split("\n"))
+        for row in rows:
+            if row[0] == label:
+                cells.update(zip(headings, row, strict=True))
+    return cells
+
+
+@pytest.mark.parametrize("system", fill_readme.HEADLINES)
+def test_readme_has_the_medians_of_the_published_comparison(system: str) -> None:
+    shown = table_cells(README, system)
+    published = table_cells(peers_page.PAGE.read_text(encoding="utf-8"), system)
+    columns = {
+        "Lines to change": "lines",
+        "Steps lost": "recomputed",
+        "Steady step time": "steady step ÷ plain",
+        "Whole run": "÷ plain",
+    }
+    for heading, source in columns.items():
+        assert shown[heading].rstrip("×") == published[source].split()[0], "run benchmarks/fill_readme.py"
 
 
 def test_manual_gives_the_default_modes_overhead_by_step_time() -> None:
@@ -105,7 +127,8 @@ def test_rerun_replaces_its_published_values_and_misses(
 
 def test_system_without_a_result_does_not_hide_the_others() -> None:
     page = fill_readme.update_readme(README, {"peers": {"figures": {"keepstep_kill_s": 0.5}}})
-    assert "| n/a s | 0.5 s | n/a s |" in page
+    assert "| Keepstep, model-aware | n/a | 0.5 s | n/a |" in page
+    assert "| torchft with a spare | not measured |" in page
 
 
 def test_missing_figure_does_not_keep_its_old_value() -> None:
