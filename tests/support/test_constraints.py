@@ -1,0 +1,19 @@
+"""`make venv` can install its pins on every supported Python, and not only on that of CI."""
+
+import re
+from importlib import metadata
+
+import pytest
+from packaging.specifiers import SpecifierSet
+
+from tests.support.lanes import ROOT
+
+
+@pytest.mark.parametrize("python", ["3.11.0", "3.12.0", "3.13.0", "3.14.0"])
+def test_pinned_packages_accept_the_first_release_of_each_python(python):
+    """Distributions keep early releases for years, as Debian 12 does with 3.11.2."""
+    names = re.findall(r"(?m)^([\w.-]+)==", (ROOT / "constraints.txt").read_text())
+    installed = [package for name in names for package in metadata.distributions(name=name)]
+    assert installed
+    required = {package.name: package.metadata.get("Requires-Python", "") for package in installed}
+    assert {name: bounds for name, bounds in required.items() if python not in SpecifierSet(bounds)} == {}
