@@ -6,6 +6,7 @@ shard: only rank 1's shard gets that NaN, after the clipping, and the file is de
 scaler, fused: use a loss scaler, whose step 8 always overflows; use a fused optimizer.
 hash: keep an object that no snapshot can hold.
 thread: step an optimizer in another thread, which ends protection for good.
+long: train for long enough to be drilled several times.
 """
 
 import hashlib
@@ -19,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
-STEPS = 16
+STEPS = 40 if "long" in sys.argv else 16
 BAD_STEP = 8
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
