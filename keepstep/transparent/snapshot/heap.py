@@ -408,6 +408,10 @@ class Heap:
         """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
         self.adopted.add((module, name))
 
+    def adopt_roots_of(self, image: Image) -> None:
+        """Adopt the library globals that `image` holds, as far as this process has imported their modules."""
+        self.adopted.update((module, name) for module, name in adoptions(image) if module in sys.modules)
+
     def _adopt_shared(self, addresses: list[Set[int]]) -> bool:
         """Call `after_walk`, and return whether it has adopted anything."""
         count = len(self.adopted)

@@ -94,6 +94,9 @@ class WarmUp:
             if self._steps_without_waypoint > MAX_STEPS_WITHOUT_WAYPOINT:
                 raise RestoreError("; ".join(self.obstacles(record.state)[:3]))
         if waypoint is None:
+            # An object that seems to be missing may exist here, in a library from which the script took it later.
+            # A warm-up has no census, so its captures include that library's global only from now on.
+            self._script.heap.adopt_roots_of(self._decoded(record.state))
             self._script.collectives.load_results(b"")
             return None
         start = waypoint.start

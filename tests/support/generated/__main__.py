@@ -17,15 +17,24 @@ from pathlib import Path
 from tests.support.generated import ranks
 from tests.support.generated.scripts import Piece, Script, random_script, write_files
 
+# A warm-up runs on for several steps if it cannot restore yet, and so can reach the end of a short script by itself.
+REPEATED_COMMIT = """
+import builtins
+def commit():
+    for _ in range({commits}):
+        builtins.commit()
+"""
 
-def verdict_of(script, folder):
-    """Return the result and its reason."""
-    path = write_files(script, Path(tempfile.mkdtemp(dir=folder)))
+
+def verdict_of(script, folder, commits=1):
+    """Return the result and its reason. Each step of the script has `commits` commit points."""
+    preamble = REPEATED_COMMIT.format(commits=commits) if commits > 1 else ""
+    path = write_files(script, Path(tempfile.mkdtemp(dir=folder)), preamble)
     baseline = ranks.run(path)
     if baseline.error:
         return "invalid", baseline.error
     record = None
-    for failure in (*script.failures, None):
+    for failure in (*(step * commits for step in script.failures), None):
         run = ranks.run(path, start=record, failure=failure)
         if run.inexact:
             return "reported", run.inexact[0]
@@ -45,6 +54,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--scripts", type=int, default=100)
     parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--commits", type=int, default=1, help="commit points in each step of a script")
     parser.add_argument("--folder", type=Path, help="keep the scripts in this existing folder")
     parser.add_argument("--pieces", type=json.loads, help="run each of these pieces instead, given as JSON")
     options = parser.parse_args()
@@ -57,7 +67,7 @@ def main():
     totals = Counter()
     with tempfile.TemporaryDirectory() as temporary:
         for seed, script in scripts.items():
-            result, reason = verdict_of(script, options.folder or temporary)
+            result, reason = verdict_of(script, options.folder or temporary, options.commits)
             totals[result] += 1
             line = {"seed": seed, "result": result, "reason": reason, **script._asdict()}
             print(json.dumps(line), flush=True)

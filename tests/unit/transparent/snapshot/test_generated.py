@@ -90,6 +90,18 @@ def test_random_scripts_are_equal_or_reported(scripts):
 
 
 @pytest.mark.timeout(600)
+def test_warm_up_finds_a_class_that_only_a_library_held_in_the_setup():
+    """A class cannot be built, and at its first step the replacement reaches its own only through the library."""
+    pieces = [
+        taken_later("local class", "library class attribute")._replace(changed=(2,)),
+        taken_later("local class", "library global")._replace(changed=(2,)),
+        taken_later("library's local class", "library singleton")._replace(changed=(1,)),
+    ]
+    results = results_of("--pieces", json.dumps(pieces), "--commits", "20")
+    assert [row["result"] for row in results] == ["equal"] * len(pieces), results
+
+
+@pytest.mark.timeout(600)
 def test_shared_state_is_restored():
     pieces = [piece for group in RESTORED.values() for piece in group]
     results = results_of("--pieces", json.dumps(pieces))
