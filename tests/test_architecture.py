@@ -240,3 +240,10 @@ def test_functions_that_return_a_reason_follow_one_convention():
         for name in bad_reason_functions(path.read_text(encoding="utf-8"))
     }
     assert not found, "name it why_... or ..._reason, and return None for no reason"
+
+
+def test_no_pattern_repeats_a_group_possessively():
+    """Early releases of Python 3.11, such as Debian 12's, match `(?:...)*+` wrongly. Write `(?>(?:...)*)`."""
+    possessive_group = re.compile(r"(?<!\\)\)(?:[*+?]|\{+[\d,]+\}+)\+")
+    sources = (ROOT / "keepstep").rglob("*.py")
+    assert [path for path in sources if possessive_group.search(path.read_text(encoding="utf-8"))] == []

@@ -16,7 +16,7 @@ _TOO_LONG = f"a number is longer than the limit of {MAX_NUMBER_DIGITS} digits"
 _INTEGER_BOUND = 10**MAX_NUMBER_DIGITS
 # tomllib needs quadratic time and memory for a dotted key, so a deep one must be found before parsing.
 _DEEP_KEY = re.compile(
-    rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{MAX_NESTING}}}"""
+    rf"""(?:\.[ \t]*+(?:[\w-]++|"(?>(?:[^"\\\n]++|\\.)*)"|'[^'\n]*+')[ \t]*+){{{MAX_NESTING}}}"""
 )
 
 

@@ -11,7 +11,7 @@ from keepstep.inputs.messages import quoted
 
 MAX_NAME_CHARS = 255
 
-_ITEM = re.compile(r"(?:[^\[\],\s]++|\[[^\[\]]*+\])++")
+_ITEM = re.compile(r"(?>(?:[^\[\],\s]++|\[[^\[\]]*+\])+)")
 _BRACKETS = re.compile(r"\[([^\]]*)\]")
 _RANGE = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
 _NUMBERED = re.compile(r"(.*?)([0-9]{1,18})")

@@ -29,7 +29,7 @@ MAX_FILE_BYTES = 64 << 10
 MAX_REPORTS = 256  # per file; a poll reads no further file once it has this many
 MAX_KEPT = 100  # unreadable files of one name; after that, the last one is replaced
 WRITING_S = 5.0  # an empty file this young may still be being written
-_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"?')
+_STRING = re.compile(r'"(?>(?:[^"\\]++|\\.)*)"?')
 _ESCAPES = {code: f"\\u{code:04x}" for code in range(0x20)}
 
 

@@ -5,7 +5,6 @@ They were saved with `keepstep run --nproc-per-node 2 --checkpoint-dir saved --c
 """
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ import pytest
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.ledger.checkpoints import list_checkpoints
 from tests.integration import jobs
+from tests.support.archives import extract
 
 pytestmark = pytest.mark.integration
 
@@ -20,7 +20,7 @@ SAMPLE = Path(__file__).with_name("format_1")
 
 
 def resume(tmp_path: Path, width: int, ranks: int = 2) -> jobs.FinishedJob:
-    shutil.unpack_archive(SAMPLE / "checkpoint.tar.gz", tmp_path / "saved", filter="data")
+    extract(SAMPLE / "checkpoint.tar.gz", tmp_path / "saved")
     options = ["--checkpoint-dir", str(tmp_path / "saved")]
     return jobs.run_job(
         tmp_path / "run", [str(SAMPLE / "train.py"), str(width)], ranks=ranks, options=options

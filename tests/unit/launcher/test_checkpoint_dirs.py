@@ -1,6 +1,5 @@
 """Each job of a wrapped command finds its own checkpoint directory, in whichever order the jobs start."""
 
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -10,6 +9,7 @@ from keepstep.errors import UsageError
 from keepstep.launcher.wrapping.checkpoint_dirs import RECORD, JobCommand, choose_number, numbered
 from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import write_progress
+from tests.support.archives import extract
 
 
 def job(arguments="", **variables):
@@ -66,8 +66,7 @@ def test_next_job_is_not_taken_for_a_change_of_the_finished_one(tmp_path, seeded
 
 
 def test_finished_job_of_release_0_3_0_continues_with_a_warning(tmp_path, capsys):
-    with tarfile.open(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz", tmp_path)
     (tmp_path / "transparent-ddp/checkpoints").rename(tmp_path / "ck")
     write_progress(tmp_path / "ck", TrainingProgress(state="finished"), "run")
     assert sweep(tmp_path, job("ddp --lr 2"), with_changes=True) == [1]
@@ -80,8 +79,7 @@ def test_record_has_no_secrets(tmp_path):
 
 
 def test_directories_of_release_0_3_0_are_found_by_their_checkpoints(tmp_path):
-    with tarfile.open(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract(Path(__file__).parents[2] / "compat/v0_3_0/checkpoints.tar.gz", tmp_path)
     for number, name in enumerate(["transparent-ddp", "transparent-fsdp", "model-aware"], 1):
         (tmp_path / name / "checkpoints").rename(numbered(tmp_path / "ck", number))
     assert sweep(tmp_path, job("fsdp"), job(), job("hsdp"), job("ddp")) == [2, 3, 4, 1]

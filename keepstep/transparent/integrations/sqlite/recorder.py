@@ -23,7 +23,7 @@ MAX_COLUMNS = 120  # SQLite passes at most 127 arguments to a function
 MAX_ROWS = 10_000  # of one connection in one segment
 
 _FUNCTION = "keepstep_row"
-_VERB = re.compile(r"(?:\s|--.*|/\*[\s\S]*?\*/)*+(\w*)")
+_VERB = re.compile(r"(?>(?:\s|--.*|/\*[\s\S]*?\*/)*)(\w*)")
 _WRITES = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 _BEGINNINGS = frozenset({"BEGIN", "SAVEPOINT"})
 _ALTERS = re.compile(r"\b(ALTER|DROP)\s+(TABLE|INDEX|VIEW|TRIGGER)\b", re.IGNORECASE)
