@@ -121,6 +121,8 @@ class PolicyEngine:
     widespread: Symptom | None = None  # of the signal that was judged last, if most nodes share it
     # By node, the kind and device of each signal with which its scheduler currently warns.
     scheduler_warnings: dict[str, set[tuple[str, str]]] = field(default_factory=dict)
+    # By node, the last such warning that an earlier controller acted on. The ledger does not say if it has ended.
+    restored_warnings: dict[str, tuple[str, str]] = field(default_factory=dict)
     ranks_per_node: int = 0  # the most seen so far
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:

@@ -68,8 +68,11 @@ def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: fl
         return
     place = (str(body["node"]), body["slot"])
     if body["did"] not in (PolicyAction.ALERT, PolicyAction.IGNORE):
-        symptom = symptom_of(str(body["rule"]), SignalSeen(**body["signal"]))
+        signal = SignalSeen(**body["signal"])
+        symptom = symptom_of(str(body["rule"]), signal)
         state.policy.shared.mark_handled(symptom, place[0], float(body["at_s"]) + clock_shift_s)
+        if signal.source in SCHEDULERS and signal.severity != "info":
+            state.policy.restored_warnings[signal.node] = (signal.kind, signal.device)
     if body["keep_out"]:
         _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
     for node, slot in body["innocent"]:
@@ -165,8 +168,9 @@ def _follow_scheduler(state: JobState, event: SignalSeen, now_s: float) -> None:
     if event.severity != "info":
         warnings.add(subject)
         return
-    was_last = warnings == {subject}
+    had_warned = subject in warnings or subject == engine.restored_warnings.get(node)
     warnings.discard(subject)
+    was_last = had_warned and not warnings
     symptoms = engine.shared.handled_s.get(node, {})
     if was_last and node in state.moves.by_policy and {source for _, source, _ in symptoms} == {event.source}:
         for rule, _, _ in symptoms:

@@ -169,6 +169,35 @@ def test_node_is_used_again_when_its_scheduler_resumes_it():
         assert not is_restricted(job)
 
 
+def taint(name, severity):
+    return SignalSeen(node="b", source="kubernetes", kind="taint", device=name, severity=severity)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ([slurm_says("b", "warn")], [slurm_says("b", "info")]),
+        ([taint("x", "warn")], [taint("harmless", "info"), taint("x", "info")]),
+        ([taint("x", "warn")], [taint("y", "warn"), taint("x", "info"), taint("y", "info")]),
+        (
+            [taint("x", "warn"), taint("y", "warn"), taint("x", "info")],
+            [taint("y", "warn"), taint("y", "info")],
+        ),
+    ],
+)
+def test_later_controller_uses_a_node_once_its_last_warning_ends(before, after):
+    job = running()
+    for signal in before:
+        job.send(signal)
+    later = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    for worker, node in enumerate(("a", "b", SPARE)):
+        later.send(AgentJoined(node=node, slots=1, workers=(worker,), peer=f"{node}:7"))
+    for signal in after:
+        assert is_restricted(later)
+        later.send(signal)
+    assert not is_restricted(later)
+
+
 def test_scheduler_does_not_end_a_quarantine_for_a_fault():
     job = running()
     for event in (xid("b", 74), slurm_says("b", "warn"), slurm_says("b", "info")):
@@ -179,8 +208,8 @@ def test_scheduler_does_not_end_a_quarantine_for_a_fault():
 def test_node_stays_drained_until_its_last_taint_is_removed():
     job = running()
     steps = [("x", "warn", True), ("y", "warn", True), ("x", "info", True), ("y", "info", False)]
-    for taint, severity, restricted in steps:
-        job.send(SignalSeen(node="b", source="kubernetes", kind="taint", device=taint, severity=severity))
+    for name, severity, restricted in steps:
+        job.send(taint(name, severity))
         assert is_restricted(job) == restricted
 
 
