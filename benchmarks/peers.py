@@ -21,7 +21,7 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +99,10 @@ class Results:
     def load(cls, path: Path) -> Results:
         try:
             body = json.loads(path.read_text())
+            for values in body["runs"]:
+                # The default of a field would pass for a measurement.
+                if missing := [expected.name for expected in fields(Result) if expected.name not in values]:
+                    raise SystemExit(f"{path} lacks {', '.join(missing)}: run the benchmark again")
             return cls(body["plan"], [Result(**values) for values in body["runs"]], body["not_run"])
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise SystemExit(f"{path} has no results of this benchmark: {error}") from error

@@ -73,6 +73,16 @@ def test_page_is_not_written_from_a_quick_run(machine: Machine, tmp_path: Path) 
         peers.main(peers.arguments(["--page", "--json", str(tmp_path / "peers.json")]))
 
 
+def test_runs_that_lack_a_measurement_are_rejected(machine: Machine, tmp_path: Path) -> None:
+    path = tmp_path / "peers.json"
+    peers.main(peers.arguments(["--quick", "--json", str(path)]))
+    body = json.loads(path.read_text())
+    del body["runs"][0]["steady_step_s"]
+    path.write_text(json.dumps(body))
+    with pytest.raises(SystemExit, match="lacks steady_step_s: run the benchmark again"):
+        peers.main(peers.arguments(["--quick", "--resume", "--json", str(path)]))
+
+
 def test_quick_run_says_which_peer_it_could_not_run(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
