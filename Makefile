@@ -189,6 +189,7 @@ stacks: $(STACKS)/.installed
 
 $(STACKS)/.installed: Makefile | $(STAMP)
 	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) $(STACK_PACKAGES)
+	@$(RUN)/python -W ignore -m compileall -qq $(STACKS) || true
 	@touch $@
 
 test-stacks: venv stacks
@@ -232,16 +233,19 @@ test-wheel: venv
 	WHEEL_PYTHON=$(PYTHON) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel \
 	  tests/wheel/check_*.py --durations=5 --junitxml=$(JUNIT)/wheel.xml $(SELECTION)
 
+# Argument: the environment. Builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
+PREPARE_STUB = $(1)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp"
+
 venv-cuda:
 	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
+	$(call PREPARE_STUB,$(CUDA_VENV))
 
 venv-cuda-legacy:
 	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(LEGACY_CUDA_VENV) --requirements tests/cuda/requirements-legacy.txt
+	$(call PREPARE_STUB,$(LEGACY_CUDA_VENV))
 
-# Arguments: the name of the JUnit file, the environment, the tests. The first command builds the stub and compiles
-# PyTorch's modules, which would count against a test's timeout.
-RUN_CUDA = $(2)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp" && \
-	  $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
+# Arguments: the name of the JUnit file, the environment, the tests.
+RUN_CUDA = $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --junitxml=$(JUNIT)/$(1).xml $(SELECTION)
 
 test-cuda: test-cuda-newest test-cuda-legacy
 
