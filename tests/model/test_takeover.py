@@ -130,6 +130,7 @@ def test_every_condition_in_the_source_is_listed_once() -> None:
     assert sorted(FAILURES) == sorted(in_source), "name a world in which each new mutant fails"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mutant", FAILURES)
 def test_broken_condition_violates_an_invariant(mutant: str) -> None:
     world, expected = FAILURES[mutant]

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from keepstep.transparent.integrations import catalog
 from tests.stacks.checks import MARKS, SCRIPTS
 from tests.support.lanes import ROOT
@@ -10,15 +12,20 @@ from tests.support.lanes import ROOT
 pytestmark = MARKS
 
 
-def test_script_trains_with_each_target_removed(monkeypatch):
+@pytest.mark.parametrize("is_last", [True, False], ids=["last", "others"])
+def test_script_trains_with_each_target_removed(monkeypatch, is_last):
+    """An adapter that lacks only its last target is the most likely to be installed in part."""
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
-    done = subprocess.run(
-        [sys.executable, SCRIPTS / "broken_targets.py"], capture_output=True, text=True, timeout=500
-    )
     adapters = [adapter for integration in catalog.built_in() for adapter in integration.adapters]
-    targets = ["nothing", *(target for adapter in adapters for target in adapter.qualified_targets())]
-    assert done.stdout.splitlines()[-len(targets) :] == [f"{target} True" for target in targets], done.stderr
+    by_adapter = [list(adapter.qualified_targets()) for adapter in adapters]
+    last = {names[-1] for names in by_adapter if names}
+    targets = [name for names in by_adapter for name in names if (name in last) == is_last]
+    done = subprocess.run(
+        [sys.executable, SCRIPTS / "broken_targets.py", *targets], capture_output=True, text=True, timeout=500
+    )
+    expected = [f"{target} True" for target in ("nothing", *targets)]
+    assert targets and done.stdout.splitlines()[-len(expected) :] == expected, done.stderr
 
 
 def test_tested_versions_are_those_that_the_tests_have():

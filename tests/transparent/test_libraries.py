@@ -99,14 +99,20 @@ def test_accelerate(tmp_path):
     check(tmp_path, JobDescription("accelerate_loop.py", preload=LIBRARIES, options=STRICT), plan)
 
 
-def test_lightning_trainer(tmp_path):
-    plan = [
+LIGHTNING_PLANS = {
+    "two kills": [Kill(6, at="evaluation", ranks=(0,)), Drills(), Kill(19)],
+    "four kills": [
         Kill(2),
         Kill(6, at="evaluation", ranks=(0,)),
         Kill(12, at="saving", ranks=(0,)),
         Drills(),
         Kill(19),
-    ]
+    ],
+}
+
+
+@pytest.mark.parametrize("plan", LIGHTNING_PLANS.values(), ids=LIGHTNING_PLANS)
+def test_lightning_trainer(tmp_path, plan):
     job = JobDescription("lightning_trainer.py", ["--workers"], preload=LIGHTNING, options=STRICT)
     check(tmp_path, job, plan)
 

@@ -62,10 +62,15 @@ def without_repeats(versions):
     return [version for version, _ in groupby(versions)]
 
 
-def test_grpo_loses_no_step_wherever_rank_0_dies(tmp_path):
+RANK_0_PLACES = ("sending weights", "weights sent", "generating", "sizes broadcast", "scoring")
+
+
+@pytest.mark.parametrize(
+    ("places", "steps"), [(RANK_0_PLACES[:1], 20), (RANK_0_PLACES, 28)], ids=["first", "all"]
+)
+def test_grpo_loses_no_step_wherever_rank_0_dies(tmp_path, places, steps):
     port = free_port()
-    job = server_job("GRPO", port, max_steps=28)
-    places = ("sending weights", "weights sent", "generating", "sizes broadcast", "scoring")
+    job = server_job("GRPO", port, max_steps=steps)
     plan = [Drills(), Kill(at="scoring"), *(Kill(ranks=(0,), at=place) for place in places)]
     with rollout_server(port=port) as server:
         outcome = run_protected(tmp_path / "protected", job, plan)

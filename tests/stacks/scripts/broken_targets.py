@@ -1,4 +1,4 @@
-"""For each target of each adapter: remove it in a forked process, install Keepstep's hooks there, and train."""
+"""For each target on the command line: remove it in a forked process, install Keepstep's hooks there, and train."""
 
 import contextlib
 import functools
@@ -107,4 +107,5 @@ hooks._patch_torch(hooks._Hooks(None))
 print("nothing", passes(check_intact), flush=True)
 for integration, adapter in adapters:
     for target in adapter.qualified_targets():
-        print(target, passes(functools.partial(check, integration, adapter, target)), flush=True)
+        if target in sys.argv[1:]:
+            print(target, passes(functools.partial(check, integration, adapter, target)), flush=True)

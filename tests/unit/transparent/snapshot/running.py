@@ -13,7 +13,7 @@ import pytest
 import keepstep
 
 SCRIPTS = Path(__file__).with_name("scripts")
-ENVIRONMENT = {"PYTHONPATH": str(Path(keepstep.__file__).parents[1]), "PYTHONDONTWRITEBYTECODE": "1"}
+ENVIRONMENT = {"PYTHONPATH": str(Path(keepstep.__file__).parents[1])}
 
 
 def _interpreter(version):
