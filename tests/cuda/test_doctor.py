@@ -116,6 +116,7 @@ def test_stuck_gpu_fails_with_the_stacks_of_both_ranks(stub: Lane, tmp_path: Pat
     assert stacks.count("in train_unmodified") == 2, stacks
 
 
+@pytest.mark.root
 def test_two_nodes_under_slurm(stub: Lane, tmp_path: Path) -> None:
     if reason := missing():
         skip_or_fail("slurmctld", reason)
