@@ -45,7 +45,7 @@ from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.limits import open_files_warning
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
-from keepstep.agent.workers.runtime_dirs import RuntimeDirs
+from keepstep.agent.workers.runtime_dirs import RuntimeDirs, repeat_if_removed
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
@@ -251,8 +251,13 @@ class Agent:
         """
         config, segments, sockets = self._config, self._dirs.segments, self._dirs.sockets
         assert segments is not None and sockets is not None
-        self._adoption.begin(spec, segments, sockets / SOCKET_NAME)
         self._dirs.keep_segments(lambda: [path.name for worker in self._workers for path in worker.files])
+
+        def write_files() -> None:
+            self._files.restore()
+            self._adoption.begin(spec, segments, sockets / SOCKET_NAME)
+
+        repeat_if_removed(write_files)
         self._spec = self._worker_service.spec = spec
         self._sampler.set_hang_timeout(spec.hang_timeout_s)
         self._health_filter.judged_above = spec.judged_above
@@ -314,7 +319,6 @@ class Agent:
         """Join the job described in the controller's first message."""
         config = self._config
         spec = config.apply_overrides(spec)
-        self._files.restore()
         try:
             self._dirs.make_segments(spec.job, config.node)
             self._begin(spec)

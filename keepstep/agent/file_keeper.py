@@ -9,14 +9,12 @@ from collections.abc import Callable
 from keepstep.agent.adoption import Adoption
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers.pool import NodeWorkers
-from keepstep.agent.workers.runtime_dirs import RuntimeDirs
+from keepstep.agent.workers.runtime_dirs import ATTEMPTS, RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core.events import Event, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.job.protection.self_checks import NODE_FILES
 
 CHECK_INTERVAL_S = 1.0
-# A cleanup that is still running may remove a directory while it is being restored.
-_ATTEMPTS = 3
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +47,7 @@ class FileKeeper:
 
     def restore(self) -> bool:
         """Restore the directories now, and return whether they can be used."""
-        for _ in range(_ATTEMPTS):
+        for _ in range(ATTEMPTS):
             try:
                 for folder in self._dirs.restore():
                     log.warning("restored the files that something has removed from %s", folder)

@@ -58,6 +58,7 @@ class KeptDirectory:
                 folder.mkdir(mode=0o700)
                 restored = True
             if not (is_owned_by_user(folder) and folder.is_dir()):
+                folder.lstat()  # raises FileNotFoundError if a cleanup has removed it again
                 raise PermissionError(errno.EACCES, "Not a directory of this user", str(folder))
         linked = self._linked()
         for name in self._links.keys() - linked:

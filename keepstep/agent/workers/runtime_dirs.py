@@ -9,6 +9,7 @@ import contextlib
 import os
 from collections.abc import Callable, Collection
 from pathlib import Path
+from typing import TypeVar
 
 from keepstep.agent.workers import cleanup, state_file
 from keepstep.agent.workers.guardian import Guardian
@@ -20,6 +21,18 @@ _LASTING_FILES = (
     *(cleanup.OWNER, cleanup.CREATED_FILE, state_file.STATE_FILE, "journal-*"),
     *("sandbox-history", "spares-wait-at-start", "inductor-*", "self-test-*"),
 )
+# A cleanup that is still running may remove a directory while it is being created or restored.
+ATTEMPTS = 3
+
+T = TypeVar("T")
+
+
+def repeat_if_removed(create: Callable[[], T]) -> T:
+    """Call a function that creates files, and call it again if a cleanup removes their directory meanwhile."""
+    for _ in range(ATTEMPTS - 1):
+        with contextlib.suppress(FileNotFoundError):
+            return create()
+    return create()
 
 
 class RuntimeDirs:
@@ -41,14 +54,15 @@ class RuntimeDirs:
         self.sockets = self.sockets or cleanup.make_socket_dir()
         copied = (cleanup.OWNER, cleanup.SEGMENT_DIR_FILE)
         folders = (self.sockets, self.sockets / "tmp")  # the second is for the scripts of replacements
-        folders[1].mkdir(exist_ok=True)
-        self._kept.append(KeptDirectory(self.sockets, folders=folders, copied=copied))
+        kept = KeptDirectory(self.sockets, folders=folders, copied=copied)
+        self._kept.append(kept)
+        repeat_if_removed(kept.restore)
         self._lock_sockets()
         return self.sockets
 
     def make_segments(self, job: str, node: str) -> None:
         """Create the segment directory. Raises OSError, or ValueError if the job already runs here."""
-        self.segments = cleanup.make_segment_dir(job, node)
+        self.segments = repeat_if_removed(lambda: cleanup.make_segment_dir(job, node))
 
     def keep_segments(self, worker_files: Callable[[], Collection[str]]) -> None:
         """Have `restore` cover the segment directory. `worker_files` returns the names of the workers' files."""

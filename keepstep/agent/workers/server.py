@@ -90,7 +90,10 @@ class WorkerSocket:
 
     async def open(self) -> None:
         """Start listening. Raises OSError, for example if the path exceeds the kernel's limit of 107 bytes."""
-        await self.open_path()
+        with contextlib.suppress(
+            FileNotFoundError
+        ):  # a cleanup is running, and `FileKeeper` restores the file
+            await self.open_path()
         address = abstract_address(str(self.path))
         try:
             self._servers[address] = await asyncio.start_unix_server(self._serve, address)
@@ -105,7 +108,7 @@ class WorkerSocket:
         try:
             self._servers[address] = await asyncio.start_unix_server(self._serve, address)
         except OSError as error:
-            raise OSError(f"cannot listen at {address}: {error}") from None
+            raise type(error)(f"cannot listen at {address}: {error}") from None
         os.chmod(address, 0o600)
 
     async def close(self) -> None:
