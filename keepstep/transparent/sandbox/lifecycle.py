@@ -27,6 +27,8 @@ from keepstep.transparent.sandbox.recorder import SetupRecorder
 from keepstep.transparent.sandbox.view import FileObserver, View
 
 MECHANISMS = ("auto", "overlay", "redirect")
+# A true value for `sys.dont_write_bytecode` that differs from the one that a script would assign.
+_NO_BYTECODE: Any = 2
 
 
 class _Sandbox:
@@ -53,7 +55,7 @@ class _Sandbox:
         native.install(functools.partial(native.open_in, self.view), self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
-        sys.dont_write_bytecode = True  # the import system does not use the patched functions
+        sys.dont_write_bytecode = _NO_BYTECODE  # the import system does not use the patched functions
         _log(f"sandbox: path redirection ({obstacle})" if obstacle else "sandbox: overlay mounts")
 
     def load(self, history: History) -> None:
@@ -100,7 +102,8 @@ class _Sandbox:
         if view.overlay is not None:  # before the patches go, which sends forked children to the real files
             view.overlay.leave(in_use=_has_children())
         self._patches.remove()
-        sys.dont_write_bytecode = not self._wrote_bytecode
+        if sys.dont_write_bytecode == _NO_BYTECODE:
+            sys.dont_write_bytecode = not self._wrote_bytecode
         self._children.close()
         history = view.hiding.history
         if history.host != host_identity():  # the rank's directories may have been on its local disk

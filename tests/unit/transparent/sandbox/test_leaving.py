@@ -155,3 +155,24 @@ def test_later_mounts_of_the_host_appear(site):
         os.write(mounting, b"x")
         assert os.wait()[1] == 0
     """)
+
+
+@pytest.mark.parametrize(("setting", "expected"), [("pass", False), ("sys.dont_write_bytecode = True", True)])
+def test_bytecode_setting_is_the_one_that_the_script_left(site, setting, expected):
+    site.run(f"""
+        sandbox.enter()
+        assert sys.dont_write_bytecode
+        {setting}
+        sandbox.leave()
+        assert sys.dont_write_bytecode is {expected}
+    """)
+
+
+def test_scripts_wrapper_of_a_patched_function_stays(site):
+    site.run("""
+        sandbox.enter()
+        os.mkdir = lambda path, *args, mkdir=os.mkdir: mkdir(f"{path}.d" if path == "made" else path, *args)
+        sandbox.leave()
+        os.mkdir("made")
+    """)
+    assert list(site.files()) == ["made.d"]
