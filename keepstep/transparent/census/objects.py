@@ -141,10 +141,10 @@ def is_stateless(function: types.FunctionType) -> bool:
 
 def function_state(function: types.FunctionType) -> list[object]:
     """Return the parts of `function` that can hold state."""
-    owning_global = dict.get(function.__globals__, "__name__")
+    module_name = dict.get(function.__globals__, "__name__")
     attributes = function.__dict__
     # Such as a decorator's wrapper.
-    if type(owning_global) is str and exemptions.has_exempt_objects(owning_global):
+    if type(module_name) is str and exemptions.has_exempt_objects(module_name):
         return [attributes.get("__wrapped__")]
     return [attributes, function.__closure__, function.__defaults__, function.__kwdefaults__]
 

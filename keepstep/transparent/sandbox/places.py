@@ -133,14 +133,14 @@ def _caches(values: tuple[str, ...], temporary: str, start_directory: str) -> tu
     except (KeyError, OSError):
         user = f"uid_{os.getuid()}"
     inductor = f"{temporary}/torchinductor_{user}"
-    owning_global, cache, hugging_face, torch, *named = values
-    owning_global = owning_global or os.path.expanduser("~")
-    cache = cache or f"{owning_global}/.cache"
+    home, cache, hugging_face, torch, *named = values
+    home = home or os.path.expanduser("~")
+    cache = cache or f"{home}/.cache"
     hugging_face = hugging_face or f"{cache}/huggingface"
     folders = [f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet")]
     folders += [f"{torch or cache + '/torch'}/hub", f"{cache}/torch/kernels", f"{cache}/torch_extensions"]
-    folders += [f"{owning_global}/.triton", f"{owning_global}/.nv", inductor, *filter(None, named)]
-    folders += [f"{cache}/vllm", f"{owning_global}/.cache/flashinfer"]
+    folders += [f"{home}/.triton", f"{home}/.nv", inductor, *filter(None, named)]
+    folders += [f"{cache}/vllm", f"{home}/.cache/flashinfer"]
     canonical = (os.path.realpath(os.path.expanduser(folder)) for folder in folders)
     return tuple(folder for folder in canonical if not paths.within(start_directory, folder))
 

@@ -36,7 +36,7 @@ def job(command):
 
 
 class Site:
-    """`cwd` is the working directory. `owning_global`, `tmp` and `other` are also the job's."""
+    """`cwd` is the working directory. `home`, `tmp` and `other` are also the job's."""
 
     def __init__(self, base: Path, mechanism: str, user: bool) -> None:
         self.base, self.mechanism, self.user = base, mechanism, user
