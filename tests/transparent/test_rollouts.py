@@ -66,7 +66,7 @@ RANK_0_PLACES = ("sending weights", "weights sent", "generating", "sizes broadca
 
 
 @pytest.mark.parametrize(
-    ("places", "steps"), [(RANK_0_PLACES[:1], 20), (RANK_0_PLACES, 28)], ids=["first", "all"]
+    ("places", "steps"), [(RANK_0_PLACES[:2], 22), (RANK_0_PLACES, 28)], ids=["sending", "all"]
 )
 def test_grpo_loses_no_step_wherever_rank_0_dies(tmp_path, places, steps):
     port = free_port()
