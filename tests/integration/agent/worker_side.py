@@ -11,6 +11,7 @@ from keepstep.wire import codec
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import PROTOCOL_VERSION, Hello, StoreReply, StoreRequest, Welcome
 from keepstep.wire.transport import framing
+from keepstep.wire.transport.agent_socket import connect_to_agent
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 
@@ -21,7 +22,7 @@ class Connection:
     def __init__(self, role: Any = "control", **changed: Any) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(30)
-        self.sock.connect(os.environ["KEEPSTEP_SOCKET"])
+        connect_to_agent(self.sock, os.environ["KEEPSTEP_SOCKET"])
         hello = {
             "version": PROTOCOL_VERSION,
             "token": os.environ["KEEPSTEP_TOKEN"],
