@@ -90,9 +90,8 @@ class WorkerSocket:
 
     async def open(self) -> None:
         """Start listening. Raises OSError, for example if the path exceeds the kernel's limit of 107 bytes."""
-        with contextlib.suppress(
-            FileNotFoundError
-        ):  # a cleanup is running, and `FileKeeper` restores the file
+        # If a cleanup is running, `FileKeeper` restores the file.
+        with contextlib.suppress(FileNotFoundError):
             await self.open_path()
         address = abstract_address(str(self.path))
         try:
