@@ -13,7 +13,7 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 
 SHARE = 0.2  # of a core
 BURST_S = 0.25  # unused time that is kept, so that an occasional request never pauses
@@ -26,7 +26,9 @@ EXHAUSTED_WAITING = 32
 
 
 class WorkBudget:
-    """Gives turns to tasks. The queues take turns, so a long one does not delay the others.
+    """Gives turns to tasks. Each queue is served for at most a round, and then waits for all others.
+
+    The queues share time, not turns. With a turn each, short turns would pile up beside work that fills its rounds.
 
     A turn lasts from the return of `take_turn` until the task next suspends. It cannot be interrupted, so long work
     must call `take_turn` repeatedly.
@@ -53,6 +55,7 @@ class WorkBudget:
         """Wait for a turn in the queue `key`. A task that has one continues while the round lasts, or else is first."""
         turn = (asyncio.current_task(), key)
         if turn == self._turn and time.thread_time() < self._round_ends_s:
+            self._turns += 1
             return
         queue = self._queues.setdefault(key, deque())
         woken = asyncio.Event()
@@ -103,14 +106,9 @@ class WorkBudget:
         count = 2 * self._turns + 2
         self._turns = 0
         loop.call_soon(self._begin_round, round_s, time.thread_time())
-        for woken in itertools.islice(self._next_in_line(count), count):
+        for woken in itertools.islice(itertools.chain.from_iterable(self._queues.values()), count):
             woken.set()
         loop.call_soon(self._end_round)
-
-    def _next_in_line(self, count: int) -> Iterator[asyncio.Event]:
-        """Yield the first task of each of `count` queues, then the second of each, and so on."""
-        for row in itertools.zip_longest(*itertools.islice(self._queues.values(), count)):
-            yield from filter(None, row)
 
     def _begin_round(self, round_s: float, woken_s: float) -> None:
         self._round_began_s = time.thread_time()

@@ -143,3 +143,14 @@ def test_many_short_turns_share_an_iteration(simulation):
     budget = WorkBudget()
     simulation.run(check(), *(simulation.client(budget, name, 0.000_021) for name in range(500)))
     assert max(map(len, simulation.iterations)) == 96
+
+
+@pytest.mark.parametrize("long_tasks", [1, 3])
+def test_long_tasks_and_short_turns_share_the_rounds(simulation, long_tasks):
+    """Accepting a flood of connections is a long task, and dropping each of them takes a short turn."""
+    budget = WorkBudget()
+    long = [simulation.client(budget, key, 0.0001, turns=5000, key=key) for key in range(long_tasks)]
+    short = [simulation.client(budget, "short", 0.0001) for _ in range(500)]
+    first = simulation.run(*long, *short)[:1000]
+    turns = [first.count(name) for name in ("short", *range(long_tasks))]
+    assert min(turns) > 0.8 * max(turns)
