@@ -72,8 +72,12 @@ def prefork(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[None]
         yield
 
 
-def pytest_collection_finish() -> None:
-    """Exclude imported modules and collected tests from later garbage collections."""
+@pytest.fixture(autouse=True, scope="module")
+def _small_heap() -> None:
+    """Exclude imported modules and collected tests from garbage collections, and from Keepstep's scans of the heap.
+
+    Once is not enough: tests import more libraries, and some unfreeze the heap.
+    """
     gc.collect()
     freeze_inherited()
 

@@ -138,17 +138,10 @@ def captured_nodes(heap, root):
     return {key: node._replace(born=0) for key, node in image.table.items() if key != image.header.root}
 
 
-@pytest.fixture
-def quick_collections():
-    gc.freeze()
-    yield
-    gc.unfreeze()
-
-
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 16))]
 )
-def test_incremental_capture_equals_a_first_one(seed, quick_collections):
+def test_incremental_capture_equals_a_first_one(seed):
     objects = RandomHeap(seed)
     heap = Heap(InlineStorages(), isolated=True)
     for _ in range(30):

@@ -149,8 +149,17 @@ def test_copies_that_do_not_fit_change_the_status_until_they_do(monkeypatch, tmp
     job.assert_continues(job.replace())
 
 
+@pytest.fixture
+def release_frozen_job():
+    """Free the job that a test has frozen. All else is frozen again, or the next job would scan it."""
+    yield
+    gc.unfreeze()
+    gc.collect()
+    freeze_inherited()
+
+
 @pytest.mark.parametrize("script", scripts.EXACT, ids=lambda script: script.__name__)
-def test_steps_leave_no_cyclic_garbage(script):
+def test_steps_leave_no_cyclic_garbage(script, release_frozen_job):
     job = Job(script, WIDTH)
     job.train(4)
     freeze_inherited()
@@ -160,7 +169,6 @@ def test_steps_leave_no_cyclic_garbage(script):
         assert gc.collect() == 0
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 def test_tensors_behave_as_without_interception():
