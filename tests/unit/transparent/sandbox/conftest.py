@@ -94,7 +94,11 @@ class Site:
         return output
 
 
-@pytest.fixture(params=["overlay", "overlay-user", "redirect", "redirect-user"])
+# An ordinary user has the harder case of each mechanism. Tests that need root select it themselves.
+AS_ROOT = [pytest.param(mechanism, marks=pytest.mark.extended) for mechanism in ("overlay", "redirect")]
+
+
+@pytest.fixture(params=["overlay-user", "redirect-user", *AS_ROOT])
 def site(request):
     mechanism, _, user = request.param.partition("-")
     if not user and os.geteuid() != 0:

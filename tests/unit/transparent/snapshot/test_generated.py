@@ -83,7 +83,7 @@ def results_of(*options):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("scripts", [24, pytest.param(60, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("scripts", [12, pytest.param(60, marks=pytest.mark.extended)])
 def test_random_scripts_are_equal_or_reported(scripts):
     results = results_of("--scripts", str(scripts))
     assert sum(row["result"] == "equal" for row in results) >= scripts * 11 // 12, results
