@@ -65,13 +65,13 @@ class Controller(Workers):
                 choices = [tuple(pool[:need])] if self.rules.fence else combinations(pool, need)
                 for spares in choices:
                     if len(spares) == need:
-                        new = replacement_generation(g, gone, spares, "", retired)
+                        new = replacement_generation(g, gone, spares, retired)
                         yield go(
                             f"controller appends g{new.number}: {g.ranks} -> {new.ranks}",
                             lambda s, new=new, gone=gone: self.append(s, new, gone),
                         )
         if self.rules.failure_report and not bad and failed:
-            new = replacement_generation(g, (), (), "", retired)
+            new = replacement_generation(g, (), (), retired)
             yield go(
                 f"controller appends g{new.number}: same map", lambda s, new=new: self.append(s, new, ())
             )
@@ -80,7 +80,7 @@ class Controller(Workers):
             yield go(f"controller announces planned g{g.number}", self.announce_plan)
         if state.budget["plan"] and not bad and pool and not g.donors and self.settled(state, g):
             for rank in range(len(g.ranks)) if len(set(self.world.shards)) > 1 else (0,):
-                new = planned_generation(g, {rank: pool[0]}, "")
+                new = planned_generation(g, {rank: pool[0]})
                 if not self.rules.donor:
                     new = Generation(number=new.number, ranks=new.ranks, planned=True)
                 yield go(
@@ -122,7 +122,7 @@ class Controller(Workers):
             checkpoint = StoredCheckpoint(
                 name=name, step=self.world.checkpoint, world_size=len(workers), mode=MODEL_AWARE
             )
-        fresh = fresh_generation(generations, workers, "", checkpoint)
+        fresh = fresh_generation(generations, workers, checkpoint)
         self.append(state, fresh, generations[-1].members)
         state.published, state.loading = fresh.start_step, frozenset(workers)
 

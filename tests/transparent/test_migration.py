@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from itertools import groupby
 from pathlib import Path
 
+import psutil
+
 from tests.transparent.harness import (
+    Call,
     JobDescription,
     Kill,
     Outcome,
@@ -41,6 +45,24 @@ def test_migration_survives_lost_targets_and_the_migrated_rank_stays_protected(t
     assert "was killed by SIGKILL while idle" in outcome.console
     assert not {0, 1} & set(maps[-1])
     assert not any(one["steps_lost"] for one in outcome.incidents)
+
+
+def test_drained_node_can_be_switched_off_without_an_incident(tmp_path: Path) -> None:
+    """The first node starts with the store, which the ranks use again when they exit."""
+
+    def switch_off(run_dir: Path) -> None:
+        agents = []
+        for process in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if str(run_dir.with_name("run-node0")) in process.cmdline():
+                    agents.append(process)
+        [agent] = agents
+        agent.kill()
+
+    outcome = check(
+        tmp_path, JobDescription("appending.py", nodes=2), [command("drain", "node0"), Call(4, switch_off)]
+    )
+    assert [incident["cause"] for incident in outcome.incidents] == ["migration"]
 
 
 def test_drain_moves_a_rank_without_a_replica_and_its_mirror(tmp_path: Path) -> None:

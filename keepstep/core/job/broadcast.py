@@ -23,7 +23,8 @@ INTERVAL_S = 0.1
 
 
 def start_generation(state: JobState, generation: Generation, reason: str, now_s: float) -> None:
-    """Persist a new generation, then announce it."""
+    """Place a new generation's store, persist the generation, then announce it."""
+    generation = replace(generation, store=placement.store_node(state, generation))
     before = state.newest
     body = {**generation_to_body(generation), "reason": reason, "published": state.progress.published}
     if generation.fresh and state.checkpoints.loaded_size:

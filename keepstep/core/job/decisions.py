@@ -20,7 +20,7 @@ from keepstep.core.job.launch.sizes import smaller_size
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors
-from keepstep.core.job.protection.placement import choose_replacements, colocated_members, store_node
+from keepstep.core.job.protection.placement import choose_replacements, colocated_members
 from keepstep.core.job.protection.protection_status import publish_protection
 from keepstep.core.job.protection.required_protection import why_required_protection_fails
 from keepstep.core.job.protection.restart_budget import (
@@ -248,15 +248,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         if len(vacant) > MANY_VACANT_RANKS and state.phase is JobPhase.RUNNING:
             state.recovery.gather_until_s = now_s + VACANCY_CHECK_S
         return
-    leaving = frozenset(gone)
-    store = store_node(
-        state,
-        lambda worker: (
-            worker not in leaving
-            and (worker in chosen or worker in state.member_ranks or worker in newest.donors)
-        ),
-    )
-    generation = replacement_generation(newest, gone, chosen, store, tuple(state.moves.retired))
+    generation = replacement_generation(newest, gone, chosen, tuple(state.moves.retired))
     if state.transparent and vacant and state.incident is not None:
         state.incident.evidence[WARM_UP] = True
     start_generation(state, generation, _explain(state, newest, generation), now_s)
@@ -490,8 +482,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     elif why := why_check_fails(state, SCRIPT):
         _give_up(state, why, now_s)
     elif may_reconnect(state):
-        store = store_node(state, frozenset(newest.members).__contains__)
-        generation = replacement_generation(newest, (), (), store, tuple(state.moves.retired))
+        generation = replacement_generation(newest, (), (), tuple(state.moves.retired))
         start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
     elif not restart_in_place(state, failure_report.worker, now_s):
         why = f"{state.failed_generations.count - 1} consecutive generations failed to resume training"

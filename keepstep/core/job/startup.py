@@ -24,7 +24,6 @@ from keepstep.core.job.launch.sizes import (
     smaller_size,
     usable_nodes,
 )
-from keepstep.core.job.protection.placement import store_node
 from keepstep.core.job.protection.restart_budget import may_restart_all, needs_explicit_limit
 from keepstep.core.job.resuming import (
     candidates_are_known,
@@ -176,10 +175,9 @@ def advance_startup(state: JobState, now_s: float) -> None:
         chosen = _first_in_slot_order(state, spares, now_s)
         if chosen:
             numbers = [worker.number for worker in chosen]
-            store = store_node(state, frozenset(numbers).__contains__)
             checkpoint = checkpoint_to_load(state)
             generation = fresh_generation(
-                state.generations, numbers, store, checkpoint, own_saves_since(state, checkpoint)
+                state.generations, numbers, checkpoint, own_saves_since(state, checkpoint)
             )
             state.checkpoints.note_loaded_size(checkpoint, size)
             record_resize(state, generation)

@@ -16,7 +16,6 @@ from keepstep.core.types import Generation, OwnSavesSince
 def fresh_generation(
     generations: Sequence[Generation],
     workers: Sequence[int],
-    store: str,
     checkpoint: StoredCheckpoint | None = None,
     own_saves_since: OwnSavesSince | None = None,
 ) -> Generation:
@@ -25,7 +24,6 @@ def fresh_generation(
         number=len(generations),
         ranks=tuple(workers),
         fresh=True,
-        store=store,
         checkpoint=checkpoint.name if checkpoint else "",
         start_step=checkpoint.step if checkpoint else 0,
         own_saves_since=own_saves_since,
@@ -42,7 +40,6 @@ def replacement_generation(
     newest: Generation,
     gone: Collection[int],
     spares: Sequence[int],
-    store: str,
     retired: Collection[int] = (),
 ) -> Generation:
     """Return the next generation, with each lost worker replaced by its rank's live donor or else by a spare."""
@@ -60,11 +57,11 @@ def replacement_generation(
         else:
             raise ValueError(f"no spare for rank {rank}")
     return Generation(
-        number=newest.number + 1, ranks=tuple(ranks), donors=donors, store=store, start_step=newest.start_step
+        number=newest.number + 1, ranks=tuple(ranks), donors=donors, start_step=newest.start_step
     )
 
 
-def planned_generation(newest: Generation, targets: Mapping[int, int], store: str) -> Generation:
+def planned_generation(newest: Generation, targets: Mapping[int, int]) -> Generation:
     """Return a migration's generation. `targets` maps ranks to new workers, and the old ones become donors."""
     ranks = tuple(targets.get(rank, worker) for rank, worker in enumerate(newest.ranks))
     donors = {newest.ranks[rank]: rank for rank in sorted(targets)}
@@ -73,7 +70,6 @@ def planned_generation(newest: Generation, targets: Mapping[int, int], store: st
         ranks=ranks,
         donors=donors,
         planned=True,
-        store=store,
         start_step=newest.start_step,
     )
 

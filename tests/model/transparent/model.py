@@ -154,7 +154,7 @@ class TransparentModel(Workers):
             yield "timeout", f"TIMEOUT forces g{newest.number}", self.announce
         elif state.budget["plan"] and not newest.donors and self._has_resumed(state):
             for rank in sorted({self.world.shards.index(shard) for shard in self.world.shards}):
-                plan = planned_generation(newest, {rank: len(state.workers)}, "")
+                plan = planned_generation(newest, {rank: len(state.workers)})
                 yield "plan", f"PLAN g{plan.number}: {plan.ranks}", partial(self.append, generation=plan)
 
     # ---- the controller -------------------------------------------------------------------------
@@ -170,7 +170,7 @@ class TransparentModel(Workers):
         for gone in choices or ([()] if newest.number in failed else []):
             first = len(state.workers)
             spares = range(first, first + len(vacant_ranks(newest, gone, state.retired)))
-            new = replacement_generation(newest, gone, spares, "", state.retired)
+            new = replacement_generation(newest, gone, spares, state.retired)
             yield f"the controller appends g{new.number}: {new.ranks}", partial(self.append, generation=new)
         if not lost and newest.number not in state.announced and newest.number - 1 in failed:
             yield f"the controller announces planned g{newest.number}", self.announce

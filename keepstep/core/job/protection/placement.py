@@ -16,6 +16,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.node_groups import NodeGroup
 from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
+from keepstep.core.types import Generation
 
 MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains
 CANDIDATES = 32
@@ -170,15 +171,17 @@ def _spares_of_one_node(state: JobState, vacant: Sequence[int], spares: Sequence
     return list(fewest)
 
 
-def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
-    """Choose the node that hosts a generation's store: the first by name that has a member.
+def store_node(state: JobState, generation: Generation) -> str:
+    """Choose the node that hosts a generation's store: the first by name that runs one of its ranks.
 
+    Donors do not count: the ranks use the store until they exit, and a drained node may be switched off before that.
     Suspect nodes are used only if there is no other.
     """
+    workers = frozenset(generation.ranks)
     names, suspect = state.members.occupied_nodes, state.node_health.suspected.__contains__
     # Iterate lazily, because the first of possibly thousands of nodes usually qualifies.
     for node in chain(filterfalse(suspect, names()), filter(suspect, names())):
-        if any(is_member(worker.number) for worker in state.members.of_node(node)):
+        if any(worker.number in workers for worker in state.members.of_node(node)):
             return node
     return ""
 

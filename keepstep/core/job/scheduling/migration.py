@@ -21,7 +21,7 @@ from keepstep.core.events import (
     MigrationTargetReady,
 )
 from keepstep.core.job.broadcast import announce, start_generation
-from keepstep.core.job.protection.placement import group_of, store_node, target_for, vacancies
+from keepstep.core.job.protection.placement import group_of, target_for, vacancies
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.node_groups import (
@@ -536,8 +536,7 @@ def _switch(state: JobState, ready: Sequence[Migration], now_s: float) -> None:
     newest = state.newest
     assert newest is not None
     targets = {move.rank: move.target for move in ready if move.target is not None}
-    members = frozenset((*newest.ranks, *targets.values()))
-    generation = planned_generation(newest, targets, store_node(state, members.__contains__))
+    generation = planned_generation(newest, targets)
     reason = "; ".join(
         f"rank {move.rank} migrates from worker {move.source} to worker {move.target} ({move.reason})"
         for move in ready

@@ -322,6 +322,24 @@ def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None
     assert {order.node for order in of(StartWorker, job.advance_time(10.0))} == {"b"}
 
 
+@pytest.mark.parametrize(
+    ("interruption", "store"),
+    [(None, "b"), ("another rank dies", "b"), ("a connection breaks", "b"), ("the target dies", "a")],
+)
+def test_store_leaves_a_node_with_its_last_rank(interruption: str | None, store: str) -> None:
+    job = cluster({"a": 1, "b": 2, "c": 2}, world_size=3, shards="xxx")
+    assert job.generation.store == "a"
+    ready(job, prepare(job, 0))
+    target, survivor, other = job.generation.ranks
+    vote(job, survivor)
+    if interruption == "a connection breaks":
+        job.send(FailureReported(worker=survivor, generation=1, reason="connection reset"))
+    elif interruption:
+        job.die(target if interruption == "the target dies" else other)
+    job.advance_time(1.0)
+    assert (job.generation.number, job.generation.store) == (2 if interruption else 1, store)
+
+
 def test_drain_with_one_spare_migrates_one_rank_and_the_other_waits() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx")
     [serve] = of(ServeMigration, job.send(DrainRequested(node="b", reason="fan")))
