@@ -1,7 +1,8 @@
 """Run one job of the GPU profile, with default flags and a spare node, and check it against torchrun.
 
-A job passes if it exits with code 0, every state equals the baseline's, and the guarantee blames the script for
-nothing. As an operator would, the campaign exchanges a node that has had a fault once its ranks have left.
+A job passes if it exits with code 0, every state equals the baseline's, it recovers once per fault, and the
+guarantee blames the script for nothing.
+As an operator would, the campaign exchanges a node that has had a fault once its ranks have left.
 """
 
 from __future__ import annotations
@@ -85,6 +86,7 @@ class GpuCampaign:
             last_step = self._step() + NOTICE_STEPS + 1
             _write(self._folder / "last-step", str(last_step))
             assert self._job.wait_for_exit(LIMIT_S) == 0, self._job.last_output()
+        self._check_recoveries()
         self._check_guarantee()
         self._compare(last_step)
 
@@ -193,6 +195,11 @@ class GpuCampaign:
         )
 
     # ---- the checks ----
+
+    def _check_recoveries(self) -> None:
+        """A needless recovery loses no step, so only the count shows it."""
+        reasons = [incident["reason"] for incident in self._incidents() if incident["cause"] != "migration"]
+        assert len(reasons) == len(self._plan.faults), reasons
 
     def _check_guarantee(self) -> None:
         report = json.loads(keepstep("guarantee", "report", "--json", str(self._job.run.path)))
