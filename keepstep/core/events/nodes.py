@@ -43,6 +43,7 @@ class AgentDisconnected(Event):
 
     node: str
     reason: str
+    first_evidence_s: float | None = None
 
 
 @message("AgentLost")

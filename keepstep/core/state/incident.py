@@ -107,6 +107,10 @@ SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended b
 TRACEBACK = "traceback"  # key of `evidence`: that of the first exception that was retried
 MAX_TRACEBACK_CHARS = 4000  # each ledger entry of the incident repeats the traceback
 STALL = "stall"  # key of `evidence`: a stall caused the recovery, "running_s" after the last step
+# Key of `evidence`: the recovery began without proof. It has the "symptom", how long that had lasted ("waited_s"),
+# and whether the script's own timeout had passed ("timed_out").
+SUSPICION = "suspicion"
+REFUTED_NOTE = "suspicion_refuted"  # a note: the suspicion of an "incident" was wrong, with the "reason"
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
