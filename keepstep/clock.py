@@ -15,13 +15,16 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import queue
 import threading
 import time
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeVar
 
 TICK_S = 0.25
 LARGEST_GAP_S = 0.5  # the most that counts of one pause
+
+_Item = TypeVar("_Item")
 
 
 class _State(NamedTuple):
@@ -45,6 +48,64 @@ def paused_s() -> float:
     """Return how far `running_s` is behind `time.monotonic`."""
     state = _state
     return state.paused_s + max(0.0, time.monotonic() - state.stops_at_s)
+
+
+def wait(attempt: Callable[[float], object], timeout_s: float) -> bool:
+    """Make a wait such as `Event.wait` last for `timeout_s` of running time. Return False on timeout.
+
+    Args:
+        attempt: Blocks for up to the given seconds, and returns a false value if they have passed.
+    """
+    deadline_s = running_s() + timeout_s
+    left_s = timeout_s
+    while not attempt(left_s):
+        left_s = deadline_s - running_s()
+        if left_s <= 0:
+            return False
+    return True
+
+
+def wait_for(condition: threading.Condition, predicate: Callable[[], object], timeout_s: float) -> bool:
+    """Like `condition.wait_for`, in running time."""
+    return wait(lambda left_s: condition.wait_for(predicate, left_s), timeout_s)
+
+
+def join(thread: threading.Thread, timeout_s: float) -> bool:
+    """Like `thread.join`, in running time. Return whether the thread has ended."""
+
+    def has_ended(left_s: float) -> bool:
+        thread.join(left_s)
+        return not thread.is_alive()
+
+    return wait(has_ended, timeout_s)
+
+
+def get(source: queue.Queue[_Item] | queue.SimpleQueue[_Item], timeout_s: float) -> _Item:
+    """Like `source.get`, in running time. Raises `queue.Empty`."""
+    deadline_s = running_s() + timeout_s
+    while (left_s := deadline_s - running_s()) > 0:
+        with contextlib.suppress(queue.Empty):
+            return source.get(timeout=left_s)
+    return source.get_nowait()
+
+
+def sleep(duration_s: float) -> None:
+    """Sleep for this much running time."""
+    wait(threading.Event().wait, duration_s)
+
+
+def watch_in_thread() -> None:
+    """Leave out pauses from now on, in a process without an event loop. Further calls do nothing."""
+    if not _state.watchers:
+        _advance(added_watchers=1)
+        threading.Thread(target=_keep_ticking, name="keepstep-clock", daemon=True).start()
+
+
+def _keep_ticking() -> None:
+    never = threading.Event()  # the script may replace `time.sleep`
+    while _state.watchers:
+        tick()
+        never.wait(TICK_S)
 
 
 def tick() -> None:

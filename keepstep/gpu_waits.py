@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Iterator
 
 import torch
+
+from keepstep import clock
 
 _CHUNK_BYTES = 64 << 20
 _SLOW_COPY_BYTES_PER_S = 250e6  # to pageable memory, on a node whose ranks all copy at once
@@ -31,7 +32,7 @@ def watched(copied_bytes: int = 0) -> Iterator[None]:
         copied_bytes: The size of copies that cannot use `to_host`. The time for them does not count.
     """
     key = object()
-    _started_s[key] = time.monotonic() + copied_bytes / _SLOW_COPY_BYTES_PER_S
+    _started_s[key] = clock.running_s() + copied_bytes / _SLOW_COPY_BYTES_PER_S
     try:
         yield
     finally:
@@ -51,5 +52,5 @@ def to_host(data: torch.Tensor) -> torch.Tensor:
 
 def longest_s() -> float:
     """Return the age of the oldest watched block that is still running, or 0."""
-    now_s = time.monotonic()
+    now_s = clock.running_s()
     return now_s - min([now_s, *_started_s.copy().values()])

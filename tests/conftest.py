@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from keepstep import clock
 from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
@@ -80,6 +81,13 @@ def _small_heap() -> None:
     """
     gc.collect()
     freeze_inherited()
+
+
+@pytest.fixture(autouse=True)
+def _unwatched_clock() -> None:
+    """A session or an event loop in an earlier test must not leave this process's clock behind `time.monotonic`."""
+    with clock._lock:
+        clock._state = clock._State()
 
 
 @pytest.hookimpl(optionalhook=True)

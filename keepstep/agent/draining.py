@@ -7,9 +7,9 @@ runs a rank.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
+from keepstep import clock
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.core.events import LeaveAnnounced
@@ -47,11 +47,11 @@ class NodeDrainer:
 
     async def run(self, node: str, reason: str, grace_s: float) -> None:
         """Leave the job once the node is drained, or after `grace_s` seconds."""
-        until_s = time.monotonic() + grace_s
+        until_s = clock.running_s() + grace_s
         if not self.empty:
             self._reason = reason
             self.resend(node)
-        while not self.empty and time.monotonic() < until_s:
+        while not self.empty and clock.running_s() < until_s:
             await asyncio.sleep(POLL_INTERVAL_S)
         self.done = self.empty
         self._leave(reason)

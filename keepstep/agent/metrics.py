@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.registry import Collector
 
-from keepstep import __version__
+from keepstep import __version__, clock
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.client import ControllerConnection
 from keepstep.agent.metrics_listener import MetricsListener
@@ -64,7 +64,7 @@ class NodeMetrics:
         info.add_metric([self._node, __version__], 1)
         yield info
         lost_s = self._controller.lost_since_s
-        outage_s = 0.0 if lost_s is None else time.monotonic() - lost_s
+        outage_s = 0.0 if lost_s is None else clock.running_s() - lost_s
         yield GaugeMetricFamily(
             "keepstep_agent_controller_away_seconds",
             "How long the controller has been unreachable; 0 while connected.",

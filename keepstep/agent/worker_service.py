@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
@@ -109,7 +109,7 @@ class WorkerService:
             case FailureReported():
                 published = max(message.published, self._workers.published())
                 # While the controller is unreachable, this report stays queued and training stalls.
-                self._send(replace(message, published=published, first_evidence_s=time.monotonic()))
+                self._send(replace(message, published=published, first_evidence_s=clock.running_s()))
             case Fetch():
                 self._peers.fetch(link.worker, message, link.send)
             case PrestartSuccessor():

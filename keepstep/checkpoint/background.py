@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from keepstep import clock
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart, write_part
 
@@ -56,9 +57,7 @@ class BackgroundWriter:
 
     def wait(self, timeout_s: float) -> bool:
         """Wait until the write has ended and reported. Returns False after `timeout_s`."""
-        if self._thread is not None:
-            self._thread.join(timeout_s)
-        return self._thread is None or not self._thread.is_alive()
+        return self._thread is None or clock.join(self._thread, timeout_s)
 
     def _run(
         self, path: Path, parts: list[CheckpointPart | Callable[[], CheckpointPart]], done: Done

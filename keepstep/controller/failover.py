@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Protocol
 
+from keepstep import clock
 from keepstep.core.failover.election import FIRST_VOTER, Quorum, choose_followers
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply
 from keepstep.core.types import Generation
@@ -173,14 +173,14 @@ class Replicator:
         """
         if not self.quorum.followers or self._released.is_set():
             return
-        length, began_s, warned = self._ledger.tip[0], time.monotonic(), False
+        length, began_s, warned = self._ledger.tip[0], clock.running_s(), False
         async with self._changed:
             self._changed.notify_all()
             while not (self.quorum.settled(length) or self._released.is_set()):
                 if self.quorum.superseded:
                     raise SupersededError("a controller on another node has taken over")
                 await self._change_within(RETRY_S)
-                waited_s = time.monotonic() - began_s
+                waited_s = clock.running_s() - began_s
                 if waited_s > LOG_AFTER_S and not warned:
                     warned = True
                     self._log_line(f"cannot commit decisions until {self._missing(length)} responds", "error")
@@ -214,7 +214,7 @@ class Replicator:
         """Replicate the ledger and maintain the set of followers until cancelled."""
         if self._succession is None:
             return
-        began_s, quorum = time.monotonic(), self.quorum
+        began_s, quorum = clock.running_s(), self.quorum
         initial_length = self._ledger.tip[0]
         # A new leader may change membership only after it has committed an entry of its own.
         if initial_length:
@@ -236,7 +236,7 @@ class Replicator:
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     async def _update_membership(self) -> None:
-        now_s, quorum = time.monotonic(), self.quorum
+        now_s, quorum = clock.running_s(), self.quorum
         gone = {
             item
             for item in quorum.followers
@@ -326,12 +326,12 @@ class Replicator:
                 self._rejoined.remove(name)
                 knows_voters, kit = False, self._succession.kit
             if knows_voters and quorum.held.get(name, -1) >= self._ledger.tip[0]:
-                self._up_to_date_s[name] = time.monotonic()
+                self._up_to_date_s[name] = clock.running_s()
                 async with self._changed:
                     await self._change_within(POLL_S)
                 continue
             link = self._links[name]
-            if time.monotonic() - link.last_seen_s > max(
+            if clock.running_s() - link.last_seen_s > max(
                 UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s
             ):
                 # Unacknowledged data would be queued ahead of the message that tells the node it was
@@ -353,7 +353,7 @@ class Replicator:
             if reply is None:
                 if name not in quorum.seats:
                     reason = f"did not accept the ledger: {answer.detail or 'no valid reply'}"
-                    self._ineligible[name] = time.monotonic() + NO_REPLY_RETRY_S, reason
+                    self._ineligible[name] = clock.running_s() + NO_REPLY_RETRY_S, reason
                     return
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -363,7 +363,7 @@ class Replicator:
                 self._changed.notify_all()
             if not reply.written:
                 self._ineligible[name] = (
-                    time.monotonic() + DISK_FULL_RETRY_S,
+                    clock.running_s() + DISK_FULL_RETRY_S,
                     "cannot write to its run directory",
                 )
                 if name not in quorum.seats:

@@ -7,7 +7,6 @@ per-worker metrics. See docs/reference/metrics.md.
 from __future__ import annotations
 
 import bisect
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from keepstep import __version__
+from keepstep import __version__, clock
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
@@ -193,7 +192,7 @@ class JobMetrics:
             len(snapshot["unkept_ranks"]),
         )
         waiting = snapshot["waiting"]
-        waited_s = 0.0 if waiting is None else max(0.0, time.monotonic() - waiting["since_s"])
+        waited_s = 0.0 if waiting is None else max(0.0, clock.running_s() - waiting["since_s"])
         yield GaugeMetricFamily(
             "keepstep_waiting_seconds",
             "Time the job has been waiting for workers; 0 if it is not waiting.",
@@ -349,7 +348,7 @@ def _incident_metrics(incidents: list[Mapping[str, Any]], snapshot: Mapping[str,
     stalled_s = sum(float(item.get("total_s") or 0.0) for item in closed)
     if open_incident is not None:
         stalled_s += max(
-            0.0, time.monotonic() - min(open_incident["first_evidence_s"], open_incident["opened_s"])
+            0.0, clock.running_s() - min(open_incident["first_evidence_s"], open_incident["opened_s"])
         )
     yield CounterMetricFamily(
         "keepstep_stall_seconds",

@@ -11,6 +11,7 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.actions import Persist
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.job.machine import JobMachine
@@ -48,14 +49,16 @@ class ResumedRun:
             raise UsageError(f"{self.ledger.path} does not describe a resumable job: {error}") from None
 
     def _clock_shift_s(self) -> float:
-        """Return the offset to apply to stored monotonic times, which reset on reboot, using the ledger's
-        wall times.
+        """Return the offset from the previous controller's clock to this one, using the ledger's wall times.
+
+        The clocks differ after a reboot, a failover or a pause. The latest incident decides, because it may be open.
         """
-        for entry in reversed(self.entries):
-            if entry.kind == "incident":
-                opened_s = time.monotonic() - (time.time() - entry.time_s)
-                shift_s = opened_s - float(entry.value()["opened_s"])
-                return shift_s if abs(shift_s) > SAME_CLOCK_S else 0.0
+        for kind, field in (("incident", "opened_s"), ("note", "at_s")):
+            for entry in reversed(self.entries):
+                if entry.kind == kind and f'"{field}":' in entry.body and field in (body := entry.value()):
+                    written_s = clock.running_s() - (time.time() - entry.time_s)
+                    shift_s = written_s - float(body[field])
+                    return shift_s if abs(shift_s) > SAME_CLOCK_S else 0.0
         return 0.0
 
 

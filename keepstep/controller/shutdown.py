@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Mapping
 
+from keepstep import clock
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.core.actions import EndJob
 from keepstep.exit_codes import EXIT_INTERNAL
@@ -43,7 +43,7 @@ class ShutdownCoordinator:
 
     def on_connected(self, node: str) -> None:
         """Register an admitted agent, and send it the stop message if the job is ending."""
-        self._connected[node] = time.monotonic()
+        self._connected[node] = clock.running_s()
         self._seen.add(node)
         self._all_gone.clear()
         if self._stop is not None:
@@ -69,7 +69,7 @@ class ShutdownCoordinator:
         """
         hard = self.hard.is_set()
         if not hard and self.awaited():
-            self._reconnect_deadline_s = time.monotonic() + RECONNECT_WAIT_S
+            self._reconnect_deadline_s = clock.running_s() + RECONNECT_WAIT_S
             self._all_gone.clear()
         elif not self._connected:
             return
@@ -88,12 +88,12 @@ class ShutdownCoordinator:
         """Return whether all responsive agents disconnected in time. Returns early if the stop becomes a hard
         stop.
         """
-        until_s = time.monotonic() + timeout_s
+        until_s = clock.running_s() + timeout_s
         gone = asyncio.create_task(self._all_gone.wait())
         hard = asyncio.create_task(self.hard.wait())
         waits = {gone} if self.hard.is_set() else {gone, hard}
         try:
-            while not self._all_disconnected() and (left_s := until_s - time.monotonic()) > 0:
+            while not self._all_disconnected() and (left_s := until_s - clock.running_s()) > 0:
                 done, _ = await asyncio.wait(
                     waits, timeout=min(left_s, POLL_INTERVAL_S), return_when=asyncio.FIRST_COMPLETED
                 )
@@ -105,7 +105,7 @@ class ShutdownCoordinator:
         return self._all_disconnected()
 
     def _all_disconnected(self) -> bool:
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         if now_s < self._reconnect_deadline_s and self.awaited():
             return False
         responsive_after_s = now_s - UNRESPONSIVE_S

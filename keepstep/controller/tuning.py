@@ -17,6 +17,8 @@ import time
 from collections.abc import Generator, Mapping
 from typing import Any
 
+from keepstep.wire.event_loop import DaemonLoop
+
 BUSY_PER_S = 1000  # ready sockets per second
 PAUSE_S = 0.01  # maximum latency added while busy
 RATE_WINDOW_S = 0.1
@@ -47,7 +49,7 @@ class BatchingSelector(selectors.DefaultSelector):
 
 def batching_loop() -> asyncio.AbstractEventLoop:
     """Create an event loop, for `asyncio.Runner(loop_factory=...)`."""
-    return asyncio.SelectorEventLoop(BatchingSelector())
+    return DaemonLoop(BatchingSelector())
 
 
 UNFREEZE_INTERVAL_S = 3600.0

@@ -21,7 +21,7 @@ from typing import Any
 
 import httpx
 
-from keepstep import __version__
+from keepstep import __version__, clock
 
 MAX_WAITING = 100
 MAX_AGE_S = 900.0
@@ -96,7 +96,7 @@ class Webhook:
         if len(self._waiting) >= MAX_WAITING:
             self._waiting.popleft()  # keep the newest messages
             self._drop("the queue is full")
-        self._waiting.append(_Message(self._body(event, about), time.monotonic()))
+        self._waiting.append(_Message(self._body(event, about), clock.running_s()))
         self._more.set()
 
     def stats(self) -> dict[str, int]:
@@ -107,9 +107,9 @@ class Webhook:
         """Try to deliver the remaining messages for up to `timeout_s`, then stop."""
         if self._task is None:
             return
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = clock.running_s() + timeout_s
         self._closing.set()
-        while self._waiting and time.monotonic() < deadline_s and not self._task.done():
+        while self._waiting and clock.running_s() < deadline_s and not self._task.done():
             await asyncio.sleep(0.02)
         for _ in self._waiting:
             self._drop("the job has ended")
@@ -154,7 +154,7 @@ class Webhook:
         message.tries += 1
         longest_s = min(LAST_PAUSE_S, self._first_pause_s * 2 ** min(message.tries - 1, 10))
         pause_s = longest_s * random.uniform(0.5, 1.0)
-        if time.monotonic() + pause_s - message.queued_s > self._max_age_s:
+        if clock.running_s() + pause_s - message.queued_s > self._max_age_s:
             self._drop(problem)
             self._done(message)
             return

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
+from keepstep import clock
 from keepstep.client.connect import http_url
 from keepstep.client.discovery import (
     call_agent,
@@ -89,8 +89,8 @@ async def _declare_previous_node_lost(failover_state: FailoverState, controller:
     First wait briefly for other nodes to reconnect. Only they know the current step, which the ledger does
     not record, and no rank can be replaced without them.
     """
-    known, until_s = controller.status(1)["published"], time.monotonic() + RECONNECT_WAIT_S
-    while controller.status(1)["published"] <= known and time.monotonic() < until_s:
+    known, until_s = controller.status(1)["published"], clock.running_s() + RECONNECT_WAIT_S
+    while controller.status(1)["published"] <= known and clock.running_s() < until_s:
         await asyncio.sleep(RECONNECT_POLL_S)
     reason = "its agent was gone with the earlier controller"
     controller.lose_agent(failover_state.embedded_node, reason, failover_state.gone_since_s)

@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.client.connect import ControllerInfo, NotReachable, check_agent_reachable, probe_controller
@@ -31,6 +31,7 @@ from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.prober import build_prober
 from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import DEFAULT_PARENT
+from keepstep.wire.event_loop import DaemonLoop
 
 RETRY_S = 0.5
 LOG_INTERVAL_S = 30.0
@@ -42,7 +43,8 @@ def join(
     """Run an agent for the controller at `endpoint`, and return the job's exit code. Raises UsageError."""
     terminal = Terminal()
     try:
-        return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(warnings))
+        with asyncio.Runner(loop_factory=DaemonLoop) as runner:
+            return runner.run(_Node(node, endpoint, terminal, working_dir).run(warnings))
     finally:
         terminal.close()
 
@@ -171,7 +173,7 @@ class _Node:
         """
         trust, timeout_s = self._node.trust, self._node.join_timeout_s
         assert trust.token is not None
-        started_s = time.monotonic()
+        started_s = clock.running_s()
         next_log_s = started_s + 1.0
         first, moved = self._endpoint, moved_to(self._node.run_dir)
         while self._signal is None:
@@ -183,7 +185,7 @@ class _Node:
                 moved = await ask_followers(self._node.run_dir, trust) or moved
                 if moved is not None:
                     self._endpoint = moved if self._endpoint == first else first
-                now_s = time.monotonic()
+                now_s = clock.running_s()
                 if now_s - started_s >= timeout_s:
                     raise ProtectionError(
                         f"no controller at {self._endpoint} after {timeout_s:.0f} s: {error}"

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.state.spares import UNAVAILABLE
@@ -93,8 +94,8 @@ def _activity(snapshot: Mapping[str, Any], worker: int) -> str:
 
 
 def _unix_time_s(machine_s: float | None) -> int | None:
-    """Convert this process's monotonic time to Unix time, rounded to seconds so that repeated calls agree."""
-    return None if machine_s is None else round(machine_s - time.monotonic() + time.time())
+    """Convert a reading of `clock.running_s` to Unix time, rounded to seconds so that repeated calls agree."""
+    return None if machine_s is None else round(machine_s - clock.running_s() + time.time())
 
 
 def _nodes(

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from keepstep import clock
 from keepstep.core.events import HealthSeen, SignalSeen
 from keepstep.monitor.source import NotHereError, Source
 
@@ -65,7 +66,7 @@ class SourceRunner:
                     async with asyncio.timeout(POLL_S):
                         await self._filled.wait()
                 self._filled.clear()
-                self._check_for_hangs(time.monotonic())
+                self._check_for_hangs(clock.running_s())
                 while self._waiting:
                     count = min(MAX_SIGNALS, len(self._waiting))
                     send(
@@ -140,7 +141,7 @@ class _Runner:
 
     def _run(self) -> None:
         try:
-            self.began_s = time.monotonic()
+            self.began_s = clock.running_s()
             self.source.start()
             self._report_status(self.source.name, "info", "running")
             while not self.stop.is_set():
@@ -159,9 +160,9 @@ class _Runner:
                 log.debug("failed to close health source %s", self.source.name, exc_info=True)
 
     def _poll(self) -> None:
-        self.began_s = time.monotonic()
+        self.began_s = clock.running_s()
         try:
-            self._put(list(self.source.poll(self.began_s)))
+            self._put(list(self.source.poll(time.monotonic())))
         except Exception as error:  # keep polling; each distinct error is reported once
             log.debug("health source %s", self.source.name, exc_info=True)
             if (description := _describe(error)) != self._failing:

@@ -12,6 +12,7 @@ from typing import NoReturn
 from torch import Tensor
 from torch.optim import Optimizer
 
+from keepstep import clock
 from keepstep.core.events import StepRejected
 from keepstep.core.types import Generation
 from keepstep.core.worker.takeover import KeepState
@@ -93,7 +94,7 @@ class NanRetry:
 
         limit_s = timeout_s(session, "setup")
         with session.lock:
-            if not session.lock.wait_for(is_recovered, limit_s) and session.is_current(generation):
+            if not clock.wait_for(session.lock, is_recovered, limit_s) and session.is_current(generation):
                 session.groups.abort(f"a step with NaN gradients was not repeated within {limit_s:g} s")
             session.lock.wait_for(is_recovered)  # a recovery has deadlines of its own
             session.on_announce = follow_mirror

@@ -1,4 +1,4 @@
-"""Converts timestamps to and from ages, since monotonic clocks are not comparable across machines.
+"""Converts timestamps to and from ages, since `clock.running_s` is not comparable across processes.
 
 The sender writes a timestamp as a negative offset from its current time, and the receiver adds its own
 current time. The network delay (milliseconds) is ignored.

@@ -13,13 +13,13 @@ import logging
 import random
 import sys
 import termios
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from websockets import connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
+from keepstep import clock
 from keepstep.agent.control.outbox import Outbox
 from keepstep.core.events import Event, WorkerSuspected
 from keepstep.errors import ProtectionError, WireError
@@ -59,7 +59,7 @@ class ControllerConnection:
 
     `on_welcome` runs on every connect, before the first action. `on_action` runs for each message. While
     `has_job()` is true, the client keeps retrying even if an unrelated server answers at the controller's
-    address. `lost_since_s` is the monotonic time of the last contact, or None while connected.
+    address. `lost_since_s` is the `clock.running_s` of the last contact, or None while connected.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class ControllerConnection:
         self._outbox = Outbox()
         self._backoff_s = FIRST_BACKOFF_S
         self._idle = asyncio.Event()
-        self.lost_since_s: float | None = time.monotonic()
+        self.lost_since_s: float | None = clock.running_s()
         self._last_sent_s = 0.0  # time of the last send
         self._last_pong_s = 0.0  # time of the controller's last pong
 
@@ -131,13 +131,13 @@ class ControllerConnection:
 
     async def fail_after_outage(self, limit_s: float) -> None:
         """Raise ProtectionError once the controller has been unreachable for `limit_s` seconds."""
-        while self.lost_since_s is None or time.monotonic() - self.lost_since_s <= limit_s:
+        while self.lost_since_s is None or clock.running_s() - self.lost_since_s <= limit_s:
             await asyncio.sleep(WATCH_INTERVAL_S)
         raise ProtectionError(f"the controller was unreachable for {limit_s:g} s")
 
     def outage_s(self) -> float:
         """Return how long the controller has been unreachable, or 0 while connected."""
-        return 0.0 if self.lost_since_s is None else time.monotonic() - self.lost_since_s
+        return 0.0 if self.lost_since_s is None else clock.running_s() - self.lost_since_s
 
     def move(self, url: str) -> None:
         """Drop the current connection and connect to the controller at `url` from now on."""
@@ -170,7 +170,7 @@ class ControllerConnection:
                 return
             if self.lost_since_s is None:
                 # A partition is detected only after a timeout, so date it from the last pong.
-                now_s = time.monotonic()
+                now_s = clock.running_s()
                 was_partitioned = now_s - self._last_pong_s > PING_TIMEOUT_S
                 self.lost_since_s = self._last_pong_s if was_partitioned else now_s
                 self._notify(
@@ -198,7 +198,7 @@ class ControllerConnection:
             if self._last_error or self._connected_before:
                 self._notify("reconnected to the controller", "info")
             self._last_error, self._connected_before = "", True
-            self._socket, self.lost_since_s, self._last_pong_s = socket, None, time.monotonic()
+            self._socket, self.lost_since_s, self._last_pong_s = socket, None, clock.running_s()
             self._backoff_s = FIRST_BACKOFF_S
             senders = [
                 asyncio.create_task(self._send_all(socket)),
@@ -265,8 +265,8 @@ class ControllerConnection:
             while unacknowledged(_descriptor(socket.transport)):
                 await asyncio.sleep(ACK_POLL_INTERVAL_S)
             await socket.send(b"")  # a heartbeat is an empty message
-            self._last_sent_s = time.monotonic()
-            while (left_s := self._last_sent_s + self._heartbeat_s - time.monotonic()) > 0:
+            self._last_sent_s = clock.running_s()
+            while (left_s := self._last_sent_s + self._heartbeat_s - clock.running_s()) > 0:
                 await asyncio.sleep(left_s)
 
     async def _ping_loop(self, socket: ClientConnection) -> None:
@@ -282,15 +282,15 @@ class ControllerConnection:
             except TimeoutError:
                 socket.transport.abort()
                 return
-            self._last_pong_s = time.monotonic()
+            self._last_pong_s = clock.running_s()
             await asyncio.sleep(self._ping_s)
 
     async def _send_all(self, socket: ClientConnection) -> None:
         while True:
             tickets, event = await self._outbox.next(self._node)
             try:
-                await socket.send(encode(to_relative_time(event, time.monotonic())))
-                self._last_sent_s = time.monotonic()
+                await socket.send(encode(to_relative_time(event, clock.running_s())))
+                self._last_sent_s = clock.running_s()
             except WireError as error:  # an event that cannot be encoded must not block the others
                 log.error("dropped an event that cannot be encoded: %s", error)
             self._outbox.done(*tickets)

@@ -17,6 +17,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.peers.service import PeerService
@@ -184,7 +185,7 @@ class RaftFollower:
             case RequestVote():
                 alone = self._outage_s() >= float(self._settings.get("after_s", 0)) / 2 > 0
                 before = replace(self._voter.promise)
-                given = self._voter.grant_vote(message, alone=alone, now_s=time.monotonic())
+                given = self._voter.grant_vote(message, alone=alone, now_s=clock.running_s())
                 return RequestVoteReply(given=given and (message.trial or self._persist_vote(before)))
             case LeaderQuery():
                 known = self.latest_move is not None and self.latest_move.job == message.job
@@ -209,7 +210,7 @@ class RaftFollower:
             if not self._voter.is_voter or self._outage_s() < float(self._settings["after_s"]):
                 continue
             await asyncio.sleep(random.uniform(0, ELECTION_JITTER_S))  # all followers time out together
-            if self._voter.voted_recently(time.monotonic()) or not self._outage_s():
+            if self._voter.voted_recently(clock.running_s()) or not self._outage_s():
                 continue
             try:
                 if await self._run_ballot(trial=True) and await self._run_ballot(trial=False):
@@ -265,7 +266,7 @@ class RaftFollower:
             "seats": promise.seats,
             "kit": self._settings["kit"],
             "advertise": config.control_address or config.advertise,
-            "gone_since_s": time.monotonic() - self._outage_s(),
+            "gone_since_s": time.monotonic() - self._outage_s(),  # another process reads it
         }
         _replace(state_dir / FAILOVER_STATE_FILE, json.dumps(failover_state))
         self.resign(over=False)

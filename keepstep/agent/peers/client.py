@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+from keepstep import clock
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello
@@ -74,7 +74,7 @@ async def probe(address: str, timeout_s: float) -> str:
         host, port = parse_address(address)
     except ValueError:  # the address is unknown
         return "silent"
-    until_s = time.monotonic() + timeout_s
+    until_s = clock.running_s() + timeout_s
     attempts = {
         asyncio.create_task(_try_connect(host, port, n * timeout_s / PROBE_ATTEMPTS))
         for n in range(PROBE_ATTEMPTS)
@@ -82,7 +82,7 @@ async def probe(address: str, timeout_s: float) -> str:
     waiting = attempts
     try:
         while waiting:
-            left_s = until_s - time.monotonic()
+            left_s = until_s - clock.running_s()
             # Wait briefly even after the deadline. If this process was paused, a reply may be pending.
             done, waiting = await asyncio.wait(
                 waiting, timeout=max(left_s, FINAL_WAIT_S), return_when=asyncio.FIRST_COMPLETED

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 
+from keepstep import clock
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.client import CALL_FAILURES, connect
 from keepstep.agent.workers.membership import AnnouncedMembership
@@ -108,8 +108,8 @@ class PeerQueries:
             for node in sorted(self.others().intersection(nodes))
         }
         search.unanswered.update(waiting)
-        deadline_s = time.monotonic() + search.patience_s(self._extra_s)
-        while waiting and (left_s := deadline_s - time.monotonic()) > 0:
+        deadline_s = clock.running_s() + search.patience_s(self._extra_s)
+        while waiting and (left_s := deadline_s - clock.running_s()) > 0:
             await asyncio.wait(
                 waiting.values(), timeout=min(left_s, RECHECK_S), return_when=asyncio.FIRST_COMPLETED
             )
@@ -122,7 +122,7 @@ class PeerQueries:
                     if answer.data is None and not answer.steps:
                         search.empty.add(node)
                     search.take(node, answer)
-            deadline_s = min(deadline_s, time.monotonic() + search.patience_s(self._extra_s))
+            deadline_s = min(deadline_s, clock.running_s() + search.patience_s(self._extra_s))
 
     async def close(self) -> None:
         """Abort all requests."""
@@ -132,8 +132,8 @@ class PeerQueries:
 
     def warn(self, text: str) -> None:
         """Log a lookup whose result is uncertain. The rate is limited, because spares poll."""
-        if time.monotonic() - self._warned_s > WARNING_INTERVAL_S:
-            self._warned_s = time.monotonic()
+        if clock.running_s() - self._warned_s > WARNING_INTERVAL_S:
+            self._warned_s = clock.running_s()
             log.warning("%s", text)
 
     @property

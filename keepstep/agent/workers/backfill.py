@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.environment import backfill_environment
 from keepstep.agent.workers.guardian import Guardian
@@ -58,7 +59,7 @@ def _remaining_pids(device: str, ended: set[int], limit_s: float) -> list[int]:
         import pynvml as nvml
     except ImportError:
         return []
-    until_s = time.monotonic() + limit_s
+    until_s = clock.running_s() + limit_s
     try:
         nvml.nvmlInit()
     except nvml.NVMLError:
@@ -70,7 +71,7 @@ def _remaining_pids(device: str, ended: set[int], limit_s: float) -> list[int]:
             handle = nvml.nvmlDeviceGetHandleByUUID(device)
         while True:
             listed = {one.pid for one in nvml.nvmlDeviceGetComputeRunningProcesses(handle)}
-            if not (left := sorted(listed & ended)) or time.monotonic() >= until_s:
+            if not (left := sorted(listed & ended)) or clock.running_s() >= until_s:
                 return left
             time.sleep(POLL_INTERVAL_S)
     except nvml.NVMLError:
@@ -205,7 +206,7 @@ class BackfillRunner:
 
     def _request_stop(self, run: _Run, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. A second call can only shorten that period."""
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         if run.stop_requested_s is not None:
             run.kill_at_s = min(run.kill_at_s, now_s + grace_s)
             if grace_s <= 0:
@@ -227,10 +228,10 @@ class BackfillRunner:
 
     async def _sweep(self, run: _Run) -> None:
         """Kill the run's remaining processes, and report its slot as free only once they are gone."""
-        since_s, warned = time.monotonic(), False
+        since_s, warned = clock.running_s(), False
         while left := await asyncio.to_thread(_marked_pids, run.mark):
             run.seen.update(left)
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if now_s >= run.kill_at_s:
                 _signal(left, signal.SIGKILL)
             if not warned and now_s > max(since_s, run.kill_at_s) + KILL_DEADLINE_S:
@@ -244,7 +245,7 @@ class BackfillRunner:
         if why := await asyncio.to_thread(why_gpu_stays_busy, run.device, run.seen, DEVICE_LIMIT_S):
             log.error("backfill job %s has exited, but its GPU may not be free: %s", run.fill, why)
         del self._runs[run.fill]
-        waited_s = 0.0 if run.stop_requested_s is None else time.monotonic() - run.stop_requested_s
+        waited_s = 0.0 if run.stop_requested_s is None else clock.running_s() - run.stop_requested_s
         self._report(BackfillEnded(fill=run.fill, run=run.run, status=run.process.status, waited_s=waited_s))
 
     def _report(self, event: BackfillEnded) -> None:

@@ -13,10 +13,10 @@ import logging
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from keepstep import clock
 from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.process import KILL_DEADLINE_S
 from keepstep.errors import UsageError
@@ -166,11 +166,11 @@ class SpareForks:
 
     async def _fork(self) -> WaitingChild | None:
         assert self._server is not None and self._loading is not None
-        deadline_s = time.monotonic() + SPARE_WAIT_S
+        deadline_s = clock.running_s() + SPARE_WAIT_S
         while not self._loading.done():
             ticks = self._server.cpu_ticks()
             await asyncio.wait([self._loading], timeout=STALLED_S)
-            is_late = self._server.cpu_ticks() == ticks or time.monotonic() > deadline_s
+            is_late = self._server.cpu_ticks() == ticks or clock.running_s() > deadline_s
             if is_late and not self._loading.done():
                 log.warning("a spare imports torch itself, because the fork server's imports are slow")
                 return None

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.counters import phase_name, published_of, step_of
 from keepstep.agent.workers.environment import (
@@ -572,7 +573,7 @@ class NodeWorkers:
             step=step_of(worker.segment) or 0,
             phase=phase_name(worker.segment),
             published=self.published(),
-            first_evidence_s=worker.suspected_since_s or time.monotonic(),
+            first_evidence_s=worker.suspected_since_s or clock.running_s(),
             oom_killed=status in (-9, None) and self._oom.grew(),
         )
 

@@ -12,9 +12,9 @@ import os
 import resource
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+from keepstep import clock
 from keepstep.agent.workers import pidfd, procfs
 from keepstep.wire.forking import MAX_DESCRIPTORS, ForkChannel, ForkOrder, WaitingChild
 
@@ -201,7 +201,7 @@ class Process:
         """
         if self.alive and not self.signalled:
             self.signalled = True
-            self._group_deadline_s = time.monotonic() + grace_s if wrapper else 0.0
+            self._group_deadline_s = clock.running_s() + grace_s if wrapper else 0.0
             signal_children(self.pid, number, wrapper=wrapper)
             self.send(number)
 
@@ -223,11 +223,11 @@ class Process:
 
         Returns False if the process survives SIGKILL for KILL_DEADLINE_S.
         """
-        deadline_s = time.monotonic() + grace_s
+        deadline_s = clock.running_s() + grace_s
         if grace_s > 0 and not signalled and not self.signalled:
             self.send(signal.SIGTERM)
         # A stopped process cannot handle SIGTERM, so do not wait for it.
-        while (left_s := deadline_s - time.monotonic()) > 0 and not self._stopped():
+        while (left_s := deadline_s - clock.running_s()) > 0 and not self._stopped():
             if await self.wait(min(left_s, STOPPED_CHECK_S)):
                 return True
         self.kill()
@@ -278,7 +278,7 @@ class Process:
         return found is not None and found.state in "Tt"
 
     def _handle_exit(self) -> None:
-        if time.monotonic() < self._group_deadline_s and group_members(self.pid):
+        if clock.running_s() < self._group_deadline_s and group_members(self.pid):
             loop = asyncio.get_running_loop()
             if self._pidfd >= 0:
                 loop.remove_reader(self._pidfd)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from starlette.websockets import WebSocket
 
+from keepstep import clock
 from keepstep.controller.agents.connection import (
     CLOSED_PROTOCOL,
     CLOSED_TAKEN,
@@ -71,7 +71,7 @@ def check_name(hello: AgentHello, link: AgentLink | None) -> None:
     """Raise `AdmissionError` if another live agent uses this node name. Dead connections are ignored."""
     if link is None or not link.connected or link.instance in (None, hello.instance):
         return
-    if time.monotonic() - link.last_seen_s < ALIVE_S:
+    if clock.running_s() - link.last_seen_s < ALIVE_S:
         short = f"another agent is connected as {hello.node}: choose a different name with --node"
         raise AdmissionError(CLOSED_TAKEN, short, f"rejected a second agent with the node name {hello.node}")
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
+from keepstep import clock
 from keepstep.core.actions import Announce
 from keepstep.core.events import AgentJoined, LeaveAnnounced
 from keepstep.core.message import AgentEvent
@@ -68,7 +68,7 @@ class AgentLink:
         self.heartbeat_s = self.progress_s = 0.0  # intervals that the agent was told to use
         self.late = 0  # number of late heartbeats
         self._sends_heartbeats = False
-        self._last_seen_s = time.monotonic()
+        self._last_seen_s = clock.running_s()
         self._delivering = False
 
     @property
@@ -77,8 +77,8 @@ class AgentLink:
 
     @property
     def last_seen_s(self) -> float:
-        """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
-        return time.monotonic() if self._delivering else self._last_seen_s
+        """The time of the agent's last message, or now while the controller is not reading from it."""
+        return clock.running_s() if self._delivering else self._last_seen_s
 
     async def deliver(self, message: AgentEvent, deliver: Deliver) -> None:
         """Deliver an event. This may block, and the agent's heartbeats are not read in the meantime."""
@@ -87,7 +87,7 @@ class AgentLink:
             await deliver(self, message)
         finally:
             self._delivering = False
-            self._last_seen_s = time.monotonic()
+            self._last_seen_s = clock.running_s()
 
     def send(self, message: object) -> None:
         """Queue a message or its encoded bytes. If the queue is full, set `overflowed`: the agent has stopped
@@ -137,7 +137,7 @@ class AgentLink:
         self._sends_heartbeats = True
 
     def _mark_alive(self) -> None:
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         self.late += self._sends_heartbeats and now_s - self._last_seen_s > LATE_S
         self._last_seen_s = now_s
 
@@ -152,7 +152,7 @@ class AgentLink:
         sender = asyncio.create_task(self._send_loop(socket), name=f"to-agent-{self.node}")
         read = asyncio.create_task(_receive_loop(socket, self, deliver), name=f"from-agent-{self.node}")
         self._tasks = (sender, read)
-        self._last_seen_s = time.monotonic()
+        self._last_seen_s = clock.running_s()
         return self._tasks
 
     def drop(self) -> None:
@@ -263,7 +263,7 @@ async def _receive_loop(socket: WebSocket, link: AgentLink, deliver: Deliver) ->
         if data == HEARTBEAT:
             link.on_heartbeat()
             continue
-        message = to_local_time(decode(data), time.monotonic())
+        message = to_local_time(decode(data), clock.running_s())
         if link.on_message(message):
             continue
         if not isinstance(message, AgentEvent):

@@ -6,9 +6,9 @@ The decision logic is in `keepstep.core.detection.heartbeats`.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 
+from keepstep import clock
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S, HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import Event
@@ -52,11 +52,9 @@ class Heartbeats:
         while True:
             # Each wakeup takes CPU from local ranks, and checking thousands of links takes milliseconds.
             min_sleep_s = heartbeat_s(len(self._links)) / 4
-            await asyncio.sleep(max(min_sleep_s, self._watch.pause_s(time.monotonic()) + TIMER_SLACK_S))
-            if self._watch.is_early(time.monotonic()):
-                continue
+            await asyncio.sleep(max(min_sleep_s, self._watch.pause_s(clock.running_s()) + TIMER_SLACK_S))
             connected = {node: link for node, link in self._links.items() if link.connected}
-            for event in self._watch.step(connected, time.monotonic()):
+            for event in self._watch.step(connected, clock.running_s()):
                 self._put(event)
 
     def _assign_intervals(self, link: AgentLink, agents: int) -> AgentWelcome:

@@ -12,11 +12,11 @@ import asyncio
 import functools
 import json
 import logging
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.detection.blame import assign_blame
 from keepstep.core.detection.desync import CallView, DesyncFinding, GroupView, RankView
 from keepstep.wire.messages import Answer
@@ -139,9 +139,11 @@ class IncidentCollector:
 
     async def _await_reconnects(self, known_nodes: Collection[str]) -> None:
         """Wait up to `RECONNECT_WAIT_S` for agents to reconnect to a new controller."""
-        until_s = time.monotonic() + RECONNECT_WAIT_S
+        until_s = clock.running_s() + RECONNECT_WAIT_S
         while (
-            not self._ending.is_set() and time.monotonic() < until_s and set(known_nodes) - set(self._nodes())
+            not self._ending.is_set()
+            and clock.running_s() < until_s
+            and set(known_nodes) - set(self._nodes())
         ):
             await asyncio.sleep(0.05)
 

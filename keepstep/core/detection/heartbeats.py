@@ -1,6 +1,6 @@
 """Detect agents that miss their heartbeats.
 
-If the controller itself was stopped, starved or suspended, all timers restart. Missing heartbeats alone do
+All times leave out the controller's own pauses (`keepstep.clock`). Missing heartbeats alone do
 not prove a failure; see `node_failure`.
 """
 
@@ -57,44 +57,26 @@ class HeartbeatMonitor:
 
     Args:
         timeout_s: The heartbeat timeout. At least four heartbeat intervals are always allowed.
-        largest_gap_s: A longer gap between calls counts as unobserved time and restarts the timers.
         doubt_s: How long before the timeout to report `HeartbeatLate`; 0 disables it.
     """
 
-    def __init__(
-        self, timeout_s: float = DEFAULT_TIMEOUT_S, largest_gap_s: float = 0.5, doubt_s: float = 0.0
-    ) -> None:
+    def __init__(self, timeout_s: float = DEFAULT_TIMEOUT_S, doubt_s: float = 0.0) -> None:
         if not 0 < timeout_s < float("inf"):
             raise ValueError(f"heartbeat_timeout_s must be a finite number above 0, not {timeout_s}")
         self._timeout_s = timeout_s
-        self._largest_gap_s = largest_gap_s
         self._doubt_s = doubt_s
-        self._watched_since_s: float | None = None
-        self._last_s: float | None = None
         self._silent: dict[str, _Outage] = {}
         self._late: dict[str, float] = {}  # node -> its last message when reported late
         self._due_s = 0.0  # no agent can time out earlier
 
     def pause_s(self, now_s: float) -> float:
-        """Return how long the caller may sleep: until the earliest timeout, at most half the largest gap."""
-        return max(0.0, min(self._due_s - now_s, self._largest_gap_s / 2))
-
-    def is_early(self, now_s: float) -> bool:
-        """Return whether no agent can have timed out yet, in which case this call replaces a `step`."""
-        watching = self._last_s is not None and now_s - self._last_s <= self._largest_gap_s
-        if not watching or now_s > self._due_s:
-            return False
-        self._last_s = now_s
-        return True
+        """Return how long the caller may sleep before an agent can time out."""
+        return max(0.0, self._due_s - now_s)
 
     def step(
         self, connected_nodes: Mapping[str, HeartbeatSource], now_s: float
     ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
         """Check all connected agents and forget disconnected ones. `now_s` must not decrease."""
-        if self._last_s is None or now_s - self._last_s > self._largest_gap_s:
-            self._watched_since_s = now_s
-        self._last_s = now_s
-        assert self._watched_since_s is not None
         self._silent = {node: silence for node, silence in self._silent.items() if node in connected_nodes}
         found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
         # There may be thousands of agents, nearly all healthy, so filter them in one pass.
@@ -109,7 +91,7 @@ class HeartbeatMonitor:
                 del self._silent[node]
                 found.append(HeartbeatResumed(node=node))
                 continue
-            silent_s = now_s - max(agent.last_seen_s, self._watched_since_s)
+            silent_s = now_s - agent.last_seen_s
             if silent_s > self._limit_s(agent) and (known is None or now_s - known.reported_s >= REPEAT_S):
                 self._silent[node] = _Outage(last_s=agent.last_seen_s, reported_s=now_s)
                 found.append(HeartbeatMissed(node=node, silent_s=silent_s))

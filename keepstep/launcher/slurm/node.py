@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from keepstep import clock
 from keepstep.client.job import request
 from keepstep.core.events import SIGNAL_TEXT_FIELDS
 from keepstep.core.state.exclusions import REPLACEMENT_INFIX
@@ -58,7 +59,7 @@ class _Task:
             self._log_line(f"Slurm job {attempt.job} no longer needs this node", "info")
             return 0
         interval_s = REPLACEMENT_QUERY_INTERVAL_S if index is None else QUERY_INTERVAL_S * len(attempt.nodes)
-        query_s = time.monotonic() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
+        query_s = clock.running_s() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
         self._share_step_id()
         agent = Daemon(
             [*(IN_CONTAINER if attempt.container else ()), *self._agent_arguments()], attempt.container
@@ -73,7 +74,7 @@ class _Task:
             if agent.can_restart:
                 self._log_line(f"the agent on {self._name} crashed: restarting it", "warning")
                 agent.restart()
-            if time.monotonic() >= query_s:
+            if clock.running_s() >= query_s:
                 query_s += interval_s
                 record = self._query()
                 lost = record and record.restarts == attempt.restarts and record.has_lost(attempt.batch_host)
@@ -115,7 +116,7 @@ class _Task:
         while True:
             time.sleep(source.interval_s)
             with contextlib.suppress(KeepstepError, OSError, ValueError):  # the next poll repeats the state
-                for seen in source.poll(time.monotonic()):
+                for seen in source.poll(clock.running_s()):
                     fields = {name: getattr(seen, name) for name in SIGNAL_TEXT_FIELDS}
                     request(self._attempt.run.latest(), "/api/signals", fields)
 
@@ -135,10 +136,10 @@ class _Task:
 
     def _save(self, agent: Daemon) -> None:
         """Have the controller that replaces the batch host's save a checkpoint and stop the job."""
-        until_s, accepted = time.monotonic() + self._attempt.failover_s, False
-        while agent.exit_code is None and not self._signals.terminated and time.monotonic() < until_s:
+        until_s, accepted = clock.running_s() + self._attempt.failover_s, False
+        while agent.exit_code is None and not self._signals.terminated and clock.running_s() < until_s:
             if not accepted and (accepted := request_stop(self._attempt, self._lost_host_reason)):
-                until_s = time.monotonic() + self._attempt.save_s
+                until_s = clock.running_s() + self._attempt.save_s
             time.sleep(POLL_S if accepted else 1.0)
 
     def _requeue(self) -> None:
@@ -179,6 +180,7 @@ def run_in_container(arguments: Sequence[str], warn: Callable[[str], None]) -> i
 
 def main(file: Path) -> int:
     signals, terminal = Signals(), Terminal()
+    clock.watch_in_thread()
     try:
         return _Task(load_attempt(file), signals, terminal.log_line).run()
     except UsageError as error:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from keepstep import clock
 from keepstep.client.job import request
 from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
 from keepstep.errors import KeepstepError
@@ -57,7 +58,7 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
         if counted:
             attempt.record_requeue(name)
     exclusions = RequeueExclusions(attempt, lambda text: log_line(text, "warning"))
-    until_s = time.monotonic() + TIMEOUT_S
+    until_s = clock.running_s() + TIMEOUT_S
     while True:
         try:
             # scontrol would also revive a job that was cancelled, or interrupt the next attempt.
@@ -70,7 +71,7 @@ def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: b
             if "pending execution" in error.stderr:  # another node was faster
                 return True
             transient = error.timed_out or "contact" in error.stderr or "timed out" in error.stderr
-            if not transient or time.monotonic() >= until_s:
+            if not transient or clock.running_s() >= until_s:
                 log_line(f"cannot requeue {subject}: {error}", "error")
                 return False
             time.sleep(RETRY_S)

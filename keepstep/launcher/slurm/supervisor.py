@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from keepstep import clock
 from keepstep.client.job import get_json
 from keepstep.client.queues import REQUEUED, slurm_queue
 from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
@@ -96,6 +97,7 @@ def supervise(submission: Submission, batch: BatchOptions) -> int:
     if not all(f"SLURM{name}" in os.environ for name in ("_JOB_ID", "_JOB_NODELIST", "D_NODENAME")):
         raise UsageError("this command is part of a batch script: submit the script with sbatch")
     signals, terminal = Signals(), Terminal()
+    clock.watch_in_thread()
     try:
         return _Supervisor(submission, batch, signals, terminal.log_line).run()
     finally:
@@ -211,7 +213,7 @@ class _Supervisor:
         ]
 
     def _start_nodes(self) -> subprocess.Popen[bytes]:
-        self._join_s = time.monotonic() + self._join_timeout_s
+        self._join_s = clock.running_s() + self._join_timeout_s
         command = [
             *srun_command(len(self._attempt.nodes), os.environ),
             *node.COMMAND,
@@ -224,10 +226,10 @@ class _Supervisor:
 
     def _watch(self, controller: Daemon, srun: subprocess.Popen[bytes]) -> JobEnd | None:
         """Wait for the job's end. Return None if it has lost its controller for good."""
-        attempt, status_s, alive_s, stopping = self._attempt, 0.0, time.monotonic(), False
+        attempt, status_s, alive_s, stopping = self._attempt, 0.0, clock.running_s(), False
         interval_s = max(STATUS_INTERVAL_S, self._options.world_size / RANKS_PER_S)
         while True:
-            now_s, replaced = time.monotonic(), attempt.run.latest().path != attempt.run.path
+            now_s, replaced = clock.running_s(), attempt.run.latest().path != attempt.run.path
             if controller.exit_code is None and not replaced:
                 alive_s = now_s
             elif (end := _job_end(attempt.run)) is not None:
@@ -240,7 +242,7 @@ class _Supervisor:
             if now_s >= status_s:
                 status_s = now_s + interval_s
                 if (status := self._status()) is not None:
-                    alive_s = time.monotonic()
+                    alive_s = clock.running_s()
                     if self._should_stop(status, srun):
                         if not stopping:
                             self._replacements.cancel(only_waiting=True)
@@ -274,7 +276,7 @@ class _Supervisor:
             self._log_line(self._stopped_for, "error")
             self._rejected = srun.returncode == EXIT_USAGE
             return True
-        if not status["nodes"] and time.monotonic() >= self._join_s:  # the controller would wait forever
+        if not status["nodes"] and clock.running_s() >= self._join_s:  # the controller would wait forever
             self._stopped_for = "no node has joined within --join-timeout"
             return True
         # A job that cannot save uses its remaining time, in which it may still finish.

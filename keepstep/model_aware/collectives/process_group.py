@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
+from keepstep import clock
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.interrupt import interrupt_if_aborted
 from keepstep.model_aware.collectives.registry import GroupRegistry
@@ -149,9 +150,9 @@ class ElasticGroup(ForwardingGroup):
         work = self.barrier(dist.BarrierOptions())
         if timeout is not None:
             limit_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-            deadline_s = time.monotonic() + limit_s
+            deadline_s = clock.running_s() + limit_s
             while not (work.is_completed() or self.registry.aborted):
-                if time.monotonic() > deadline_s:
+                if clock.running_s() > deadline_s:
                     raise RuntimeError(f"monitored_barrier: not all ranks arrived within {limit_s:g} s")
                 time.sleep(0.005)
         work.wait()

@@ -12,6 +12,7 @@ import dataclasses
 import threading
 from typing import TYPE_CHECKING, Any
 
+from keepstep import clock
 from keepstep.core.events import MigrationSourceReady
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.worker.events import PlanDue
@@ -130,7 +131,7 @@ class ModelAwareMigrationSource:
         if self._server.taken(self._keys.state):
             self._waits_left -= 1
             with self._reported:
-                self._reported.wait_for(lambda: self._held_step == step or self._forced, COPY_WAIT_S)
+                clock.wait_for(self._reported, lambda: self._held_step == step or self._forced, COPY_WAIT_S)
 
     def after_barrier(self, passed: int, recorder: StateRecorder, final_barriers: int) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.

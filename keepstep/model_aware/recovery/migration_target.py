@@ -13,6 +13,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.core.actions import Prepare
 from keepstep.core.events import MigrationTargetReady, StateReceived
 from keepstep.core.timeouts import Workload
@@ -153,19 +154,19 @@ class ModelAwareMigrationTarget:
             self._skip(content["skip"])
             return
         session.dispatch(CopyStarted())
-        began_s = time.monotonic()
+        began_s = clock.running_s()
         try:
             result = copy_in_place(session, self._faults, [self._address], key, manifest, self._tls)
         except TransferError as error:
             self._check_interrupted()
             self._failed_copies += fresh
-            if fresh and time.monotonic() - began_s > LONG_COPY_S:
+            if fresh and clock.running_s() - began_s > LONG_COPY_S:
                 self._skip(f"it did not finish within one step ({error})")
             elif self._failed_copies >= MAX_FAILED_COPIES:
                 session.log(f"a step is too short to copy the state: {error}")
             return
         self._failed_copies, self._held = 0, manifest.step
-        self._bytes, self._seconds = result.bytes, time.monotonic() - began_s
+        self._bytes, self._seconds = result.bytes, clock.running_s() - began_s
 
     def _skip(self, reason: str) -> None:
         self._skipped, self._failed_copies = True, MAX_FAILED_COPIES
@@ -287,8 +288,8 @@ class ModelAwareMigrationTarget:
 
     def _fetch_checksums(self) -> tuple[dict[str, int] | None, bytes]:
         """Return the source's checksums and state record, both taken after the update."""
-        until_s = time.monotonic() + timeout_s(self._session, "proof")
-        while time.monotonic() < until_s:
+        until_s = clock.running_s() + timeout_s(self._session, "proof")
+        while clock.running_s() < until_s:
             manifest = self._manifest(MigrationKeys(self._session.worker).checksums, POLL_S)
             if manifest is not None:
                 content = serialization.from_bytes(manifest.values)

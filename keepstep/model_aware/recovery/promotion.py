@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from keepstep import clock
 from keepstep.core.events import WorkerIdle
 from keepstep.core.worker.events import CopyStarted
 from keepstep.errors import UsageError
@@ -39,14 +40,14 @@ FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll queries other agents
 def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = False) -> ReplayLog:
     """Fetch the replay log of `rank`, waiting until its setup is over, or with `whole` its first steps too."""
     limit_s = timeout_s(session, "setup")
-    deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
+    deadline_s, pause_s = clock.running_s() + limit_s, FIRST_POLL_S
     while True:
         # "journal" is the wire name of the replay log.
         answer = session.link.fetch("journal", rank, lineage=WHOLE if whole else "")
         if answer.data is not None and ((replay_log := ReplayLog.from_bytes(answer.data)).whole or not whole):
             replay_log.fetch_whole = functools.partial(fetch_replay_log, session, rank, whole=True)
             return replay_log
-        if time.monotonic() > deadline_s:
+        if clock.running_s() > deadline_s:
             session.terminate(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LAST_POLL_S)

@@ -15,10 +15,10 @@ import asyncio
 import contextlib
 import os
 import shlex
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from keepstep import clock
 from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 
@@ -65,7 +65,7 @@ class Slurm:
                     return PreemptibleFound(number=action.number, detail=str(error))
                 return PreemptibleFound(number=action.number, job=job, machine=machine)
             case PreemptMachine():
-                began_s, agent_job = time.monotonic(), ""
+                began_s, agent_job = clock.running_s(), ""
                 self._tried.add(action.machine)
                 try:
                     agent_job = await self._queue_agent(action)
@@ -74,7 +74,7 @@ class Slurm:
                     await self._await_start(agent_job, FREE_TIMEOUT_S if action.lent_job else IDLE_TIMEOUT_S)
                 except SlurmError as error:
                     return MachinePreempted(number=action.number, agent_job=agent_job, detail=str(error))
-                seconds = time.monotonic() - began_s
+                seconds = clock.running_s() - began_s
                 return MachinePreempted(number=action.number, agent_job=agent_job, seconds=seconds)
             case ReturnMachine():
                 try:
@@ -138,13 +138,13 @@ class Slurm:
         )
 
     async def _await_start(self, agent_job: str, limit_s: float) -> None:
-        until_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
+        until_s, pause_s = clock.running_s() + limit_s, FIRST_POLL_S
         while (state := await _run(*SQUEUE, "--jobs", agent_job, "--format", "%T %r")).startswith(
             ("PENDING", "CONFIGURING")
         ):
-            if time.monotonic() >= until_s:
+            if clock.running_s() >= until_s:
                 raise SlurmError(f"the agent's job {agent_job} did not start within {limit_s:g} s: {state}")
-            await asyncio.sleep(min(pause_s, until_s - time.monotonic()))
+            await asyncio.sleep(min(pause_s, until_s - clock.running_s()))
             pause_s = min(2 * pause_s, MAX_POLL_S)
         if not state.startswith("RUNNING"):
             raise SlurmError(f"the agent's job {agent_job} has already ended")

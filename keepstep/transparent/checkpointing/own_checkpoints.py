@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from keepstep import clock
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import OwnCheckpointChecked, OwnCheckpointOutcome
 from keepstep.exit_codes import EXIT_STRANDED
@@ -257,7 +258,7 @@ class OwnCheckpointCheck:
         self._report(outcome, path, ahead)
         if self._session is not None:
             self._session.segment.enter(Phase.WAITING)
-        threading.Event().wait(_MAX_WAIT_S)
+        clock.sleep(_MAX_WAIT_S)
         print("keepstep: the other ranks have not finished their setup", file=sys.stderr, flush=True)
         os._exit(EXIT_STRANDED)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from keepstep import gpu_waits
+from keepstep import clock, gpu_waits
 from keepstep.checkpoint.export import ExportNotes
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
@@ -209,7 +209,7 @@ class SnapshotCheckpointer:
         """Return the committed steps and their lineage, if this worker can save them."""
         session, machine = self._session, self._session.machine
         with session.lock:
-            session.lock.wait_for(lambda: not machine.masked, self._control.timeout_s)
+            clock.wait_for(session.lock, lambda: not machine.masked, self._control.timeout_s)
         self._early_abort.before_emergency_save()
         with session.lock:
             record, lineage = self._record, machine.lineage

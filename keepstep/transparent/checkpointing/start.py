@@ -9,12 +9,12 @@ import contextlib
 import json
 import os
 import sys
-import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep import clock
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
@@ -191,6 +191,6 @@ def _reject(reason: str, *, damaged: bool = False) -> NoReturn:
     spare_start.report_once(
         lambda worker: CheckpointRejected(worker=worker, name=name, reason=reason, damaged=damaged)
     )
-    threading.Event().wait(spec.timeout_s)
+    clock.sleep(spec.timeout_s)
     print(f"keepstep: cannot resume from {name}: {reason}", file=sys.stderr, flush=True)
     os._exit(EXIT_STRANDED)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
+from keepstep import clock
 from keepstep.errors import UsageError
 from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.transparent.collectives.connections.agreement import Agreement
@@ -139,7 +140,7 @@ class Issuer:
             return True
         if (agreement := self.agreement) is None:
             return False
-        return time.monotonic() - agreement.reached_s < timeout_s(self._session, "communicator")
+        return clock.running_s() - agreement.reached_s < timeout_s(self._session, "communicator")
 
     def _can_retry(self) -> bool:
         """Return whether this rank could replay its segment without a restart, and has no save to repeat."""

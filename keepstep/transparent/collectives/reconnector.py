@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Set
 
+from keepstep import clock
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, must_restart
 from keepstep.exit_codes import EXIT_PEER_LOST
@@ -188,9 +189,9 @@ class Reconnector:
 
     def wait_for_direct(self, limit_s: float = math.inf) -> bool:
         """Return whether all direct collectives have completed. After a failure, the recovery ends the wait."""
-        began_s = time.monotonic()
+        began_s = clock.running_s()
         while self._issuer.direct.poll(self.link):
-            if self._watcher.gives_up() or time.monotonic() > began_s + limit_s:
+            if self._watcher.gives_up() or clock.running_s() > began_s + limit_s:
                 return False
             time.sleep(poll_interval_s(began_s))
         return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from keepstep import clock
 from keepstep.transparent.collectives.connections.alignment import AlignmentCheck
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog, LoggedCollective
@@ -43,7 +44,7 @@ class TaskWaiter:
 
     def wait(self) -> None:
         """Wait on a live rank, across recoveries."""
-        began_s = time.monotonic()
+        began_s = clock.running_s()
         unblocked_s = 0.0
         waited_s: dict[SubmitSite, float] = {}
         communicated: set[SubmitSite] = set()
@@ -52,7 +53,7 @@ class TaskWaiter:
         has_recovered = self._alignment.is_task_ahead = False
         try:
             while self._log.retains and not (self._gives_up() or self._alignment.is_task_ahead):
-                now_s = time.monotonic()
+                now_s = clock.running_s()
                 has_recovered |= self._issuer.is_recovering()
                 sites = tasks.busy_sites()
                 pending = self._pending_entries()
@@ -70,8 +71,8 @@ class TaskWaiter:
                 self._alignment.at_commit_point = bool(pending)
                 _pause(began_s)
                 if awaited.isdisjoint(self._pending_entries()):
-                    unblocked_s += time.monotonic() - now_s
-                waited_s.update(dict.fromkeys(sites, time.monotonic() - began_s))
+                    unblocked_s += clock.running_s() - now_s
+                waited_s.update(dict.fromkeys(sites, clock.running_s() - began_s))
         finally:
             self._alignment.at_commit_point = False
         for site, spent_s in () if has_recovered else waited_s.items():
@@ -80,13 +81,13 @@ class TaskWaiter:
 
     def wait_in_warm_up(self) -> None:
         """Wait in a warm-up or a drill, where collectives never block."""
-        began_s = time.monotonic()
+        began_s = clock.running_s()
         is_drill = self._issuer.tap is not None
 
         def limit_s(site: SubmitSite) -> float:
             return REPEATED_TASK_S if is_drill or site.communicates else site.wait_limit_s
 
-        while any(time.monotonic() - began_s < limit_s(site) for site in tasks.busy_sites()):
+        while any(clock.running_s() - began_s < limit_s(site) for site in tasks.busy_sites()):
             _pause(began_s)
 
     def note_late_tasks(self) -> None:
@@ -103,4 +104,4 @@ class TaskWaiter:
 
 
 def _pause(began_s: float) -> None:
-    time.sleep(min(POLL_S, _MIN_POLL_S + (time.monotonic() - began_s) / 10))
+    time.sleep(min(POLL_S, _MIN_POLL_S + (clock.running_s() - began_s) / 10))

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from keepstep import clock
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.inputs.host_memory import read_host_memory
@@ -76,8 +77,8 @@ class _ForkedDrill:
         if not self._is_reused():
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
-        deadline_s = time.monotonic() + EXIT_TIMEOUT_S
-        while not self.has_exited() and time.monotonic() < deadline_s:
+        deadline_s = clock.running_s() + EXIT_TIMEOUT_S
+        while not self.has_exited() and clock.running_s() < deadline_s:
             time.sleep(_EXIT_POLL_S)
 
     def exit_status(self) -> int | None:
@@ -169,7 +170,7 @@ class DrillLauncher:
 
 def _watch(process: _DrillProcess, link: socket.socket, timeout_s: float) -> DrillReport | None:
     """Wait for the drill's outcome, or for a reason to stop it. Returns None if it has exited without one."""
-    until_s, poller = time.monotonic() + timeout_s, select.poll()
+    until_s, poller = clock.running_s() + timeout_s, select.poll()
     poller.register(link, select.POLLIN)
     with contextlib.suppress(OSError):  # `stop` has reaped it
         while True:
@@ -182,7 +183,7 @@ def _watch(process: _DrillProcess, link: socket.socket, timeout_s: float) -> Dri
                 break
             if why := room.reason_to_stop("the spare's node"):
                 return DrillReport("skipped", why)
-            if time.monotonic() > until_s:
+            if clock.running_s() > until_s:
                 return DrillReport(
                     "skipped", f"it did not finish within {timeout_s:.0f} s (--timeouts setup=DURATION)"
                 )

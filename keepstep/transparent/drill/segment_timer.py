@@ -9,6 +9,7 @@ import sys
 import time
 from typing import NamedTuple
 
+from keepstep import clock
 from keepstep.core.long_segments import TimedSegment
 from keepstep.transparent.process.foreign_calls import count_foreign_calls
 from keepstep.transparent.snapshot.interpreter.compiler import count_compilations
@@ -28,10 +29,21 @@ class _Reading(NamedTuple):
     now_s: float
     waited_s: float
     queued_s: float
+    cpu_s: float
+    paused_s: float
     full_collections: int
     compilations: int
     collectives: int
     foreign_calls: int
+
+
+def _stopped_s(before: _Reading, after: _Reading) -> float:
+    """Return for how long the process was stopped, as by a debugger or a scheduler.
+
+    The clock also pauses while the script computes with the GIL held, which is the script's own time.
+    """
+    busy_s = after.cpu_s - before.cpu_s + max(0.0, after.queued_s - before.queued_s)
+    return max(0.0, after.paused_s - before.paused_s - busy_s)
 
 
 class SegmentTimer:
@@ -47,7 +59,7 @@ class SegmentTimer:
         with contextlib.suppress(OSError):  # some kernels lack it
             self._scheduler_file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
         self._began: _Reading | None = None
-        self._ended_s = time.monotonic()
+        self._ended = self._read()
         self._generation: int | None = None
         self._first_timed_step = 0
         self.is_typical = True
@@ -65,14 +77,15 @@ class SegmentTimer:
         """
         began = self._began
         ended = self._read()
-        step_s = max(0.0, ended.now_s - self._ended_s - stalled_s)
-        self._ended_s = ended.now_s
+        step_s = max(0.0, ended.now_s - self._ended.now_s - stalled_s - _stopped_s(self._ended, ended))
+        self._ended = ended
         if step and self._generation != self._session.generation_number:
             self._first_timed_step = step + RECOVERY_STEPS
         self._generation = self._session.generation_number
         if began is None or step < self._first_timed_step:
             return None
-        duration_s = ended.now_s - began.now_s - stalled_s
+        stopped_s = _stopped_s(began, ended)
+        duration_s = ended.now_s - began.now_s - stalled_s - stopped_s
         active_s = duration_s - (ended.waited_s - began.waited_s)
         own_s = active_s - max(0.0, ended.queued_s - began.queued_s)
         if collections := ended.full_collections - began.full_collections:
@@ -82,11 +95,11 @@ class SegmentTimer:
         return TimedSegment(
             step=step,
             step_s=step_s,
-            duration_s=min(duration_s, _MAX_DURATION_FACTOR * active_s),
+            duration_s=max(0.0, min(duration_s, _MAX_DURATION_FACTOR * active_s)),
             own_s=max(0.0, own_s),
             collectives=ended.collectives - began.collectives,
             has_foreign_calls=ended.foreign_calls > began.foreign_calls,
-            is_typical=self.is_typical and ended.compilations == began.compilations,
+            is_typical=self.is_typical and not stopped_s and ended.compilations == began.compilations,
         )
 
     def _read(self) -> _Reading:
@@ -101,6 +114,8 @@ class SegmentTimer:
             now_s=now_ns / 1e9,
             waited_s=(groups.waits.spent_ns + open_wait_ns) / 1e9,
             queued_s=queued_ns / 1e9,
+            cpu_s=time.thread_time(),
+            paused_s=clock.paused_s(),
             full_collections=gc.get_stats()[-1]["collections"],
             compilations=count_compilations(),
             collectives=groups.collectives,

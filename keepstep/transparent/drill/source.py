@@ -7,11 +7,11 @@ import mmap
 import os
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
+from keepstep.clock import running_s
 from keepstep.core import drill_budget
 from keepstep.core.drill_budget import DrillPlan, DrillScope, mebibytes
 from keepstep.core.events import DrillStallCharged
@@ -215,7 +215,7 @@ class DrillSource:
                 with tapped.drill.clock.running():
                     self._continue_tapping(self._server, tapped)
                 self._settle(tapped.drill)
-            elif self._withdraw_s is not None and time.monotonic() > max(
+            elif self._withdraw_s is not None and running_s() > max(
                 self._withdraw_s, self._progress_s + MAX_PATIENCE_S
             ):
                 self._withdraw(self._server)
@@ -266,7 +266,7 @@ class DrillSource:
         limit_bytes = drill.recording_limit_bytes = int(MEMORY_SHARE * room_bytes)
         usual = self._recent_steps.usual()
         plan = drill_budget.plan_drill(state_bytes, usual.volume(drill.distinct_bytes), limit_bytes)
-        if self._overrun is not None and time.monotonic() < self._overrun_until_s:
+        if self._overrun is not None and running_s() < self._overrun_until_s:
             plan = min(plan, self._overrun, key=lambda candidate: candidate.scope)
         elif plan.scope is DrillScope.RESTORE and drill.distinct_bytes is None:
             if_all_equal = drill_budget.plan_drill(state_bytes, usual.volume(0), limit_bytes)
@@ -286,7 +286,7 @@ class DrillSource:
     def _fall_back(self, scope: DrillScope, reason: str) -> DrillPlan:
         """Return the plan of a drill that has exceeded its prediction, and remember that for later ones."""
         if self._overrun is not None:
-            self._overrun_until_s = time.monotonic() + OVERRUN_PAUSE_S
+            self._overrun_until_s = running_s() + OVERRUN_PAUSE_S
         self._overrun = DrillPlan(scope, f"in an earlier drill, {reason}")
         return DrillPlan(scope, reason)
 
@@ -388,12 +388,12 @@ class DrillSource:
     def _await_copy(self, clock: StallClock) -> bool:
         """Pause while the drill copies live tensors. Returns whether it has them all, or raises StallLimitError."""
         session, generation = self._session, self._session.generation_number
-        self._progress_s = time.monotonic()
+        self._progress_s = running_s()
         while not self._copied.wait(_POLL_S):
             if session.interrupted or session.generation_number != generation:
                 return False
             clock.check()
-            if time.monotonic() - self._progress_s > self._patience_s:
+            if running_s() - self._progress_s > self._patience_s:
                 self._patience_s = min(2 * self._patience_s, MAX_PATIENCE_S)
                 return False
         return self._complete
@@ -504,7 +504,7 @@ class DrillSource:
 
     def _offer(self, server: StateServer, key: str, offer: tuple[TransferManifest, list[memoryview]]) -> None:
         """Make an offer that lasts while the rank trains."""
-        self._withdraw_s = time.monotonic() + KEEP_OFFER_S
+        self._withdraw_s = running_s() + KEEP_OFFER_S
         if key == case.START:
             self._is_start_offered = True
         manifest, buffers = offer
@@ -545,7 +545,7 @@ class DrillSource:
     # ---- the server's threads -------------------------------------------------------------------
 
     def _on_chunk(self, count: int) -> None:
-        self._progress_s = time.monotonic()
+        self._progress_s = running_s()
 
     def _on_note(self, key: str, held: int | None) -> None:
         if (server := self._server) is None:

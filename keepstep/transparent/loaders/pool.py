@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 import sys
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data._utils.worker import _ResumeIteration
 
+from keepstep import clock
 from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
@@ -228,13 +228,13 @@ class WorkerPool:
     def catch_up(self) -> str | None:
         """Wait until the restarted workers have caught up, and return why they may differ, or None."""
         work_s = max((one.progress.work_s for one in self._workers if one.progress), default=0.0)
-        deadline_s = time.monotonic() + CATCH_UP_S + CATCH_UP_FACTOR * work_s
+        deadline_s = clock.running_s() + CATCH_UP_S + CATCH_UP_FACTOR * work_s
         while self._catching_up and self.processes is not None:
             try:
                 self._collect(POLL_S)
             except queue.Empty:
                 alive = all(self.processes.workers[number].is_alive() for number in self._catching_up)
-                if not alive or time.monotonic() > deadline_s:
+                if not alive or clock.running_s() > deadline_s:
                     self._doubt = self._doubt or "its workers did not repeat their last batches"
                     break
         if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:

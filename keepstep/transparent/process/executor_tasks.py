@@ -11,13 +11,13 @@ import collections
 import os
 import sys
 import threading
-import time
 import traceback
 import weakref
 from concurrent.futures import thread as thread_pools
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep import clock
 from keepstep.patching.patches import Patches
 from keepstep.transparent import notices
 
@@ -47,7 +47,7 @@ class SubmitSite:
 
     name: str
     allowance_s: float = MAX_ALLOWANCE_S
-    refilled_s: float = field(default_factory=time.monotonic)
+    refilled_s: float = field(default_factory=clock.running_s)
     futile_waits: int = 0
     communicates: bool = False
     writes_files: bool = False
@@ -62,7 +62,7 @@ class SubmitSite:
 
     def refill(self) -> None:
         """Add the share of the time since the last call."""
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         earned_s = ALLOWANCE_SHARE * (now_s - self.refilled_s)
         self.allowance_s = min(MAX_ALLOWANCE_S, self.allowance_s + earned_s)
         self.refilled_s = now_s

@@ -71,8 +71,11 @@ class BulkConnection:
 
     def send(self, data: bytes | memoryview) -> None:
         """Send bytes without a frame."""
+        sock = self.socket
+        left = memoryview(data).cast("B")
         with self._explained():
-            self.socket.sendall(data)
+            while left:
+                left = left[framing.retry_after_pause(sock.send, left) :]
 
     def receive_into(self, buffer: memoryview) -> None:
         """Fill `buffer`."""
@@ -80,7 +83,7 @@ class BulkConnection:
         flags = 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
         with self._explained():
             while done < len(buffer):
-                count = sock.recv_into(buffer[done:], 0, flags)
+                count = framing.retry_after_pause(sock.recv_into, buffer[done:], 0, flags)
                 if count == 0:
                     raise ConnectionResetError
                 done += count

@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections.abc import Callable
 
+from keepstep import clock
 from keepstep.errors import WireError
 
 MAX_FRAME_BYTES = 16 << 20
@@ -47,6 +49,20 @@ def pop_frame(received: bytearray, limit_bytes: int) -> bytes | None:
 # ---- blocking sockets -----------------------------------------------------------------------------
 
 
+def retry_after_pause(call: Callable[..., int], *arguments: object) -> int:
+    """Call a socket's `send` or `recv_into`, and once more if it times out after a pause of this process.
+
+    The kernel's timeout runs on during a pause, in which the peer was probably paused too.
+    """
+    paused_s = clock.paused_s()
+    try:
+        return call(*arguments)
+    except (TimeoutError, BlockingIOError):
+        if clock.paused_s() <= paused_s:
+            raise
+    return call(*arguments)
+
+
 def send_frame(sock: socket.socket, payload: bytes) -> None:
     """Send one frame. Raises WireError if it is too large, or OSError. After a timeout the stream is
     unusable.
@@ -68,7 +84,7 @@ def recv_exactly(sock: socket.socket, count: int) -> bytes | None:
     buffer = bytearray(count)
     view, got = memoryview(buffer), 0
     while got < count:
-        received = sock.recv_into(view[got:])
+        received = retry_after_pause(sock.recv_into, view[got:])
         if received == 0:
             if got == 0:
                 return None

@@ -13,10 +13,10 @@ from __future__ import annotations
 import os
 import select
 import socket
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from keepstep import clock
 from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.memory.shared_memory import WorkerSegment
@@ -100,27 +100,27 @@ class BackupClient:
         """Send a record without waiting for acknowledgements, which overlap the write to shared memory."""
         if not self._used:  # fast path
             return
-        started_s = time.monotonic()
+        started_s = clock.running_s()
         if links := [link for link in self._links if link.active]:
             record = self._record(kind, step, lineage, payload)
             for link in links:
                 link.send(record)
             if not all(link.sent for link in links):
                 self._wait(links, started_s, acknowledgement=False)
-        self._step_spent_s += time.monotonic() - started_s
+        self._step_spent_s += clock.running_s() - started_s
 
     def wait_for_backup(self) -> bool:
         """Wait until the newest record is acknowledged. Return False if the step continues without a backup."""
         if not self._used or not (links := [link for link in self._links if link.route is not None]):
             return True
-        started_s = time.monotonic()
+        started_s = clock.running_s()
         self._wait(links, started_s, acknowledgement=True)
         holders = [route.node for link in links if link.backed_up and (route := link.route) is not None]
         if not self._owner.interrupted:  # an interrupted barrier is not a missed backup
             for link in links:
                 link.barrier_passed(started_s)
             self._update_status(holders, [link.outage for link in links if link.outage])
-        self.spent_s = self._step_spent_s + time.monotonic() - started_s
+        self.spent_s = self._step_spent_s + clock.running_s() - started_s
         self._step_spent_s = 0.0
         return bool(holders)
 
@@ -150,7 +150,7 @@ class BackupClient:
                 if acknowledgement:
                     link.adopt_connection()
                 link.advance()
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if lagging_s is None and any(one.backed_up if acknowledgement else one.sent for one in links):
                 lagging_s = now_s + max(now_s - started_s, MIN_GRACE_S)
             for link in links:
@@ -179,6 +179,6 @@ class BackupClient:
             if self._missed:
                 self._report(BackupRegained(worker=owner.worker))
             self._missed = self._degraded = False
-        elif outages and not self._degraded and time.monotonic() >= self._next_log_s:
-            self._degraded, self._next_log_s = True, time.monotonic() + LOG_INTERVAL_S
+        elif outages and not self._degraded and clock.running_s() >= self._next_log_s:
+            self._degraded, self._next_log_s = True, clock.running_s() + LOG_INTERVAL_S
             owner.log(f"per-rank state is backed up only on {holders[0]}: {outages[0]}")

@@ -6,11 +6,11 @@ import os
 import socket
 import ssl
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from keepstep import clock
 from keepstep.errors import KeepstepError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import ACK_BYTES, RecordSent, pack_record, unpack_ack
@@ -141,7 +141,7 @@ class BackupConnection:
         self.accepted = True
         self.withheld = False
         self.digests: set[bytes] = set()
-        self.last_activity_s = time.monotonic()
+        self.last_activity_s = clock.running_s()
         self.last_chunk_s = float("-inf")
         self.queued: deque[RecordSent] = deque()
         self._socket = sock
@@ -170,7 +170,7 @@ class BackupConnection:
     def queue(self, record: RecordSent) -> None:
         """Queue a record. Its sequence number is assigned when it is sent."""
         if not self.unacknowledged:
-            self.last_activity_s = time.monotonic()
+            self.last_activity_s = clock.running_s()
         self.queued.append(record)
 
     def write(self) -> None:
@@ -184,7 +184,7 @@ class BackupConnection:
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
             except _WOULD_BLOCK:
                 return
-            self.last_activity_s = time.monotonic()
+            self.last_activity_s = clock.running_s()
             if self._in_chunk:
                 self.last_chunk_s = self.last_activity_s
 
@@ -203,7 +203,7 @@ class BackupConnection:
             if not self.accepted:
                 self.digests = set()
             del self._received[:_ACK_FRAME_BYTES]
-            self.last_activity_s = time.monotonic()
+            self.last_activity_s = clock.running_s()
 
     def close(self) -> None:
         self._socket.close()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import select
 import socket
-import time
 from collections.abc import Callable
 
+from keepstep import clock
 from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent
@@ -119,7 +119,11 @@ class BackupLink:
                 connection.read_acks()
             connection.write()
             limit_s = max(ACK_TIMEOUT_S, self._limit_s)
-            if read and connection.unacknowledged and time.monotonic() - connection.last_activity_s > limit_s:
+            if (
+                read
+                and connection.unacknowledged
+                and clock.running_s() - connection.last_activity_s > limit_s
+            ):
                 raise WireError(f"no acknowledgement for {limit_s:.0f} s")
         except (OSError, WireError) as error:
             self._failure = f"{connection.route.node}: {error or type(error).__name__}"
@@ -152,7 +156,7 @@ class BackupLink:
 
     def _queue(self, connection: BackupConnection, record: RecordSent) -> None:
         if chunks.digests_of(record.payload):
-            if self.outage and not connection.digests and time.monotonic() < self._next_upload_s:
+            if self.outage and not connection.digests and clock.running_s() < self._next_upload_s:
                 self._skipped = True
                 return
             self._uploading = True
@@ -187,7 +191,7 @@ class BackupLink:
 
     def waited(self, started_s: float, lagging_s: float | None, *, gave_up: bool) -> None:
         """Account for a wait that ends now."""
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         if lagging_s is not None and now_s > lagging_s:
             self._lag_free_s = max(self._lag_free_s, started_s) + (now_s - lagging_s) / LAG_SHARE
         if self._uploading:
@@ -201,7 +205,7 @@ class BackupLink:
             return
         if started_s >= self._next_wait_s:
             pause_s = min(MIN_PAUSE_S * 2**self._misses, MAX_PAUSE_S)
-            self._misses, self._next_wait_s = min(self._misses + 1, 10), time.monotonic() + pause_s
+            self._misses, self._next_wait_s = min(self._misses + 1, 10), clock.running_s() + pause_s
         if not self.outage and (route := self.route) is not None:
             self.outage = self._reason(route)
 

@@ -12,7 +12,6 @@ import functools
 import inspect
 import itertools
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
@@ -142,7 +142,7 @@ class NcclGroup:
         if not self.connecting:
             return 0.0
         limit_s = self._fabric.setup_timeout_s(self._request.timeout_s)
-        return max(0.0, time.monotonic() - self.setup_began_s - limit_s)
+        return max(0.0, clock.running_s() - self.setup_began_s - limit_s)
 
     @property
     def backends(self) -> list[Any]:
@@ -315,7 +315,7 @@ class NcclGroup:
         may_connect = (self._fabric.retries_steps and self._meet_for_algorithm(calls[0])) or bool(new)
         # This blocks on a full queue, which an abort can release as long as the lock is free.
         reached = torch.cuda.current_stream(self._fabric.device).record_event()
-        started_s = time.monotonic()
+        started_s = clock.running_s()
         with self._launching:
             self.setup_began_s = started_s
             self.connecting = may_connect
@@ -331,7 +331,7 @@ class NcclGroup:
             if call.name not in (*_MESSAGES, *_ROOTED):
                 self._connected_operations.add(call.name)
         if may_connect:
-            self._fabric.on_setup(time.monotonic() - started_s)
+            self._fabric.on_setup(clock.running_s() - started_s)
 
     def _uses_pair_communicator(self, call: NcclCall, grouped: bool) -> bool:
         return call.name in _MESSAGES and not grouped and self._has_pair_communicators
@@ -379,12 +379,12 @@ class NcclGroup:
         if key in self._connected:
             return False
         self._connected.add(key)
-        deadline_s = time.monotonic() + ALGORITHM_WAIT_S
+        deadline_s = clock.running_s() + ALGORITHM_WAIT_S
         try:
             self._rendezvous([(key, self.gloo.size())], ALGORITHM_WAIT_S)
         except RuntimeError:
             # The store may have been lost with a peer's node. The launch checks whether a failure is known by then.
-            self._fabric.aborting.wait(max(0.0, deadline_s - time.monotonic()))
+            clock.wait(self._fabric.aborting.wait, max(0.0, deadline_s - clock.running_s()))
             return False
         return True
 

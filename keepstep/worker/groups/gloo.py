@@ -40,6 +40,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.worker.process.priority import batch_threads
 from keepstep.worker.process.torch_internals import BEFORE_2_13
 
@@ -254,16 +255,16 @@ class GlooFabric:
 
     def _await_quiescence(self) -> None:
         """Wait until the fabric has quiesced and report it, then close the held connections."""
-        release_s = time.monotonic() + HOLD_S
-        while self._gloo_has_connections() and time.monotonic() < release_s:
+        release_s = clock.running_s() + HOLD_S
+        while self._gloo_has_connections() and clock.running_s() < release_s:
             time.sleep(POLL_S)
-        while not (self.is_replaced or threads_are_idle()) and time.monotonic() < release_s:
+        while not (self.is_replaced or threads_are_idle()) and clock.running_s() < release_s:
             pass
         if not self.is_quiesced:
             self.is_quiesced = True
             self.on_quiesced()
             self.on_quiesced = lambda: None  # break the cycle, which would keep the device's thread alive
-        time.sleep(max(0.0, release_s - time.monotonic()))
+        time.sleep(max(0.0, release_s - clock.running_s()))
         with self._abort_lock:
             for held in self._held.values():
                 held.close()
@@ -379,8 +380,8 @@ def wait_until_idle() -> None:
     tensors, which can require the GIL. During teardown that calls std::terminate. Destroying the group does
     not help if a model still references it.
     """
-    deadline_s = time.monotonic() + DEADLINE_S
-    while not threads_are_idle() and time.monotonic() < deadline_s:
+    deadline_s = clock.running_s() + DEADLINE_S
+    while not threads_are_idle() and clock.running_s() < deadline_s:
         pass
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.errors import ProtectionError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import Meet, NcclGroup, run_concurrently
@@ -49,7 +50,7 @@ _EXITED_RANKS = "exited-ranks"
 
 def poll_interval_s(since_s: float) -> float:
     """Return a pause that makes a wait, which began at `since_s`, at most half a percent longer."""
-    return min(_MAX_POLL_S, POLL_S + (time.monotonic() - since_s) / 200)
+    return min(_MAX_POLL_S, POLL_S + (clock.running_s() - since_s) / 200)
 
 
 class NcclFabric(GlooFabric):
@@ -247,10 +248,10 @@ class NcclFabric(GlooFabric):
 
         `ncclCommFinalize` would flush it, but PyTorch cannot interrupt that call if a peer has died.
         """
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = clock.running_s() + timeout_s
         with contextlib.suppress(ProtectionError, TimeoutError):
             exited = store.add(_EXITED_RANKS, 1)
-            while self.may_hold_unsent_data and exited < world_size and time.monotonic() < deadline_s:
+            while self.may_hold_unsent_data and exited < world_size and clock.running_s() < deadline_s:
                 if self.aborting.wait(EXIT_POLL_S) or self.failure:
                     return
                 exited = store.add(_EXITED_RANKS, 0)
@@ -264,9 +265,9 @@ class NcclFabric(GlooFabric):
 
     def wait_for_launches(self) -> bool:
         """Return whether all launches end within BLOCKED_LAUNCH_S. Call after `abort`, when no other can begin."""
-        deadline_s = time.monotonic() + BLOCKED_LAUNCH_S
+        deadline_s = clock.running_s() + BLOCKED_LAUNCH_S
         while self.is_launching():
-            if time.monotonic() > deadline_s:
+            if clock.running_s() > deadline_s:
                 return False
             time.sleep(_MAX_POLL_S)
         return True
@@ -281,12 +282,12 @@ class NcclFabric(GlooFabric):
         if self.device.index is None:  # no communicator exists yet
             return True
         time.sleep(ABORT_DELAY_S)
-        since_s = time.monotonic()
+        since_s = clock.running_s()
         setup_deadline_s = since_s + setup_timeout_s
 
         def gives_up() -> bool:
             nonlocal since_s
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if any(group.is_setup_awaited for group in self.groups):
                 since_s = min(now_s, setup_deadline_s)
             waited_s = now_s - since_s
@@ -301,9 +302,9 @@ class NcclFabric(GlooFabric):
             torch.cuda.set_device(self.device)
             torch.cuda.synchronize()
 
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = clock.running_s() + timeout_s
         return self.device.index is None or run_concurrently(
-            [synchronize], lambda: time.monotonic() > deadline_s
+            [synchronize], lambda: clock.running_s() > deadline_s
         )
 
     def wait_aborted(self) -> None:

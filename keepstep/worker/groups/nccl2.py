@@ -18,13 +18,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import time
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import Meet, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
@@ -118,7 +118,7 @@ class Nccl2Group(NcclGroup):
         if extend is None or not (self.connecting and self._fabric.retries_steps):
             yield
             return
-        self.setup_began_s = time.monotonic()
+        self.setup_began_s = clock.running_s()
         backend.set_timeout(timedelta(seconds=self._fabric.setup_timeout_s(self._request.timeout_s)))
         extend(self._timeout)
         try:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+from keepstep import clock
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 
 
@@ -43,7 +44,11 @@ class ThreadedWork:
         if not self._started:
             self.start()
         if not self._done:
-            if not self._running.acquire(timeout=-1 if timeout is None else timeout.total_seconds()):
+            if timeout is None:
+                self._running.acquire()
+            elif not clock.wait(
+                lambda left_s: self._running.acquire(timeout=left_s), timeout.total_seconds()
+            ):
                 raise RuntimeError(f"not completed within {timeout}")
             self._running.release()
         if self._error is not None:

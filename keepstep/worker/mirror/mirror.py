@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from keepstep import clock
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror import fingerprints, sizing
 from keepstep.worker.mirror.attachments import AttachmentCost
@@ -140,7 +141,7 @@ class ShardMirror:
     def digest(self) -> str:
         """`fingerprints.digest_of` the shard at the last `begin_step`, or "" if that is not known."""
         if (late_check := self._late_check) is not None:
-            late_check.ended.wait(_DIGEST_WAIT_S)
+            clock.wait(late_check.ended.wait, _DIGEST_WAIT_S)
         return self._digest
 
     @property

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.message import ResentEvent, resend_key
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire import codec
@@ -169,7 +170,7 @@ class AgentClient:
         before = self._exit_acks
         self.send(message)
         with self._changed:
-            return self._changed.wait_for(lambda: self._exit_acks > before, EXIT_ACK_TIMEOUT_S)
+            return clock.wait_for(self._changed, lambda: self._exit_acks > before, EXIT_ACK_TIMEOUT_S)
 
     def fetch(
         self,
@@ -189,13 +190,13 @@ class AgentClient:
         with self._changed:
             self._pending_fetches[number] = fetch_request
         self.send(fetch_request)
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = clock.running_s() + timeout_s
         with self._changed:
             try:
                 while number not in self._replies:
                     if not self._connected:
-                        deadline_s = time.monotonic() + timeout_s
-                    left_s = deadline_s - time.monotonic()
+                        deadline_s = clock.running_s() + timeout_s
+                    left_s = deadline_s - clock.running_s()
                     if left_s <= 0:
                         raise ProtectionError(
                             f"the agent did not send the {what} of rank {rank} in {timeout_s} s"
@@ -231,7 +232,7 @@ class AgentClient:
     def _listen(self) -> None:
         while True:
             self._receive_all()
-            lost_s = time.monotonic()
+            lost_s = clock.running_s()
             self._set_connected(False)
             # Use the lost agent's timeout. A later agent may set a different one.
             limit_s = self.welcome.orphan_timeout_s
@@ -262,7 +263,7 @@ class AgentClient:
     def _reconnect(self, deadline_s: float) -> bool:
         """Reconnect and resend messages that may have been lost. Return False if the deadline passes first."""
         backoff_s = FIRST_BACKOFF_S
-        while (left_s := deadline_s - time.monotonic()) > 0:
+        while (left_s := deadline_s - clock.running_s()) > 0:
             time.sleep(min(backoff_s, left_s))
             backoff_s = min(2 * backoff_s, LAST_BACKOFF_S)
             try:

@@ -12,13 +12,13 @@ import queue
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any
 
 from torch.utils.data._utils import signal_handling
 
+from keepstep import clock
 from keepstep.patching.pytorch import torch_patches
 
 STOPPING_S = 300.0  # a script that trains for longer after its handler has run is not going to stop
@@ -67,9 +67,9 @@ class _Deferral:
         elif callable(handler := self.handlers[number]):
             self.pending.discard(number)
             if number == signal.SIGTERM:
-                self.handled_s[number] = time.monotonic()
+                self.handled_s[number] = clock.running_s()
             else:
-                self.handled_s.setdefault(number, time.monotonic())
+                self.handled_s.setdefault(number, clock.running_s())
                 self.released.discard(number)
             handler(number, frame)
         else:
@@ -89,7 +89,7 @@ class _Deferral:
         """Report each signal that arrives, and release those that nobody delivers in time. Never returns."""
         while True:
             try:
-                number = self.received.get(timeout=timeout_s if self.pending else None)
+                number = clock.get(self.received, timeout_s) if self.pending else self.received.get()
             except queue.Empty:
                 for number in self.pending.copy():
                     self.release(number)
@@ -159,7 +159,7 @@ def script_handles(name: str) -> bool:
 def recently_handled() -> str | None:
     """Return a signal whose handler has just run, so that the script's variables may now tell it to stop."""
     handled_s = {} if _deferral is None else _deferral.handled_s.copy()
-    recent = (number for number, at_s in handled_s.items() if time.monotonic() - at_s < STOPPING_S)
+    recent = (number for number, at_s in handled_s.items() if clock.running_s() - at_s < STOPPING_S)
     return next((signal.Signals(number).name for number in recent), None)
 
 

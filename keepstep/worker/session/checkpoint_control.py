@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
+from keepstep import clock
 from keepstep.checkpoint.background import describe_error
 from keepstep.core.actions import ContinueTraining, DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
@@ -195,7 +195,7 @@ class CheckpointControl:
         name, reason = self.to_load.name, reason[:MAX_REASON_CHARS]
         self._send(CheckpointRejected(worker=self._worker, name=name, reason=reason, damaged=damaged))
         self._session.segment.enter(Phase.WAITING)
-        threading.Event().wait(self._spec.timeout_s + SLACK_S)
+        clock.sleep(self._spec.timeout_s + SLACK_S)
         self._session.terminate(f"cannot load {name}: {reason}", status=EXIT_STRANDED)
 
     # ---- the commit barrier ---------------------------------------------------------------------
@@ -250,7 +250,7 @@ class CheckpointControl:
         assert self._spec is not None and self._barrier is not None
         name = self._begun = self._spec.name(step, self._barrier.number)
         self._holds, self._due = self._due is BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
-        self._lineages[name] = (step, lineage, time.monotonic())
+        self._lineages[name] = (step, lineage, clock.running_s())
         if self._leads:
             grows = self._signaled is not None and self._signaled.grows
             self._send(
@@ -270,7 +270,7 @@ class CheckpointControl:
                 lineage=lineage,
                 bytes=bytes,
                 stall_s=stall_s,
-                seconds=time.monotonic() - began_s,
+                seconds=clock.running_s() - began_s,
                 error=error[:MAX_REASON_CHARS],
             )
         )
@@ -280,10 +280,10 @@ class CheckpointControl:
         if not self._holds:
             return
         assert self._spec is not None
-        session, until_s = self._session, time.monotonic() + self._spec.timeout_s + SLACK_S
+        session, until_s = self._session, clock.running_s() + self._spec.timeout_s + SLACK_S
         session.segment.enter(Phase.WAITING)
         machine = session.machine
-        while self._is_held and time.monotonic() < until_s:
+        while self._is_held and clock.running_s() < until_s:
             if machine.generation is not self._barrier or machine.next_generation is not None:
                 break  # the controller asks again in the new generation
             self.serve_emergency_save()
@@ -330,7 +330,7 @@ class CheckpointControl:
                 continue
             assert self._position is not None
             for rank in request.ranks:
-                self._lineages[request.name] = (*self._position, time.monotonic())
+                self._lineages[request.name] = (*self._position, clock.running_s())
                 try:
                     size_bytes = self.emergency_saver.save(request.name, rank)
                 except Exception as error:  # the controller must learn why

@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 
+from keepstep import clock
 from keepstep.checkpoint.background import BackgroundWriter, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart
@@ -58,11 +59,11 @@ class PartWriter:
             raise CheckpointError("the previous checkpoint is still being written")
         part = stage(self._should_copy)
         staged_s, copies = time.monotonic(), self._copies
-        self._deadline_s = deadline_s = staged_s + control.timeout_s
+        self._deadline_s = deadline_s = clock.running_s() + control.timeout_s
 
         def report(size_bytes: int, error: str) -> None:
             now_s = time.monotonic()
-            if not copies and now_s >= deadline_s:
+            if not copies and clock.running_s() >= deadline_s:
                 error = error or "training went on before the write had ended"
             stall_s = (staged_s if copies else now_s) - started_s
             control.written(name, rank, bytes=size_bytes, stall_s=stall_s, error=error)
@@ -84,7 +85,7 @@ class PartWriter:
 
     def join(self, until: Callable[[], bool] = lambda: False) -> None:
         """Wait for the running write, until the checkpoint timeout or `until`. Any thread."""
-        while not (self._writer.wait(POLL_S) or until() or time.monotonic() >= self._deadline_s):
+        while not (self._writer.wait(POLL_S) or until() or clock.running_s() >= self._deadline_s):
             pass
 
     def wait(self, until: Callable[[], bool] = lambda: False) -> None:

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
+from keepstep import clock
 from keepstep.core.actions import (
     Announce,
     Prepare,
@@ -169,6 +170,7 @@ class Session:
 
     def start(self) -> None:
         """Start receiving messages from the agent."""
+        clock.watch_in_thread()
         self.checkpoints.start()
         self.link.start()
 
@@ -487,5 +489,5 @@ class Session:
             raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
         self.segment.enter(Phase.WAITING)
         self.log("a peer failed during setup; all ranks will restart")
-        threading.Event().wait(RESTART_TIMEOUT_S)
+        clock.sleep(RESTART_TIMEOUT_S)
         self.terminate(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

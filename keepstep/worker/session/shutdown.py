@@ -12,6 +12,7 @@ import traceback
 from types import TracebackType
 from typing import Any, NoReturn, TextIO
 
+from keepstep import clock
 from keepstep.core.actions import RefuseRetry
 from keepstep.core.events import ExceptionRaised, ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.state.launch import TRANSPARENT
@@ -171,7 +172,7 @@ class ExitHooks:
         )
         # The controller may have the last step saved before it answers.
         limit_s = RETRY_DECISION_S + (session.checkpoints.timeout_s if session.checkpoints.enabled else 0.0)
-        if not self._retry_refused.wait(limit_s):
+        if not clock.wait(self._retry_refused.wait, limit_s):
             session.log(f"the step is not retried: the controller has not answered in {limit_s:.0f} s")
 
     def _hardware_cause(self, error: BaseException) -> BaseException | None:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import os
-import threading
 from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from keepstep import clock
 from keepstep.core.replicas.table import PER_RANK
 from keepstep.core.types import StatePart
 from keepstep.wire.memory.shared_memory import Phase
@@ -51,7 +51,7 @@ def end_dry_run(session: Session) -> None:
     """In a dry run, wait to be killed."""
     if is_dry_run():
         session.segment.enter(Phase.WAITING)
-        threading.Event().wait(DRY_RUN_WAIT_S)
+        clock.sleep(DRY_RUN_WAIT_S)
         session.terminate("the dry run is over", status=0)
 
 

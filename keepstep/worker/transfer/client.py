@@ -6,12 +6,12 @@ import contextlib
 import socket
 import ssl
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep import clock
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.wire.transport.bulk import BulkConnection
@@ -80,7 +80,7 @@ def fetch_manifest(
         TransferError: With the source's address and the reason.
         TransferCancelledError: Soon after `cancelled` is set.
     """
-    source = _SourceConnection(address, token, tls, time.monotonic() + deadline_s, cancelled)
+    source = _SourceConnection(address, token, tls, clock.running_s() + deadline_s, cancelled)
     try:
         with contextlib.closing(source):
             return TransferManifest.from_json(source.request({"op": "manifest", "key": key, "after": after}))
@@ -99,7 +99,7 @@ def notify_source(
 
     Raises TransferError with the source's address and the reason.
     """
-    source = _SourceConnection(address, token, tls, time.monotonic() + CONNECT_TIMEOUT_S)
+    source = _SourceConnection(address, token, tls, clock.running_s() + CONNECT_TIMEOUT_S)
     try:
         with contextlib.closing(source):
             _parse_ready(source.request({"op": "note", "key": key, "held": held}))
@@ -139,7 +139,7 @@ def receive(
         TransferCancelledError: As soon as `cancelled` is set.
         ValueError: If the buffers do not match the manifest.
     """
-    begin = time.monotonic()
+    begin = clock.running_s()
     views = _validate_buffers(buffers, manifest)
     numbers = range(len(set(sources)))
     addresses = list(dict.fromkeys(sources))
@@ -161,7 +161,7 @@ def receive(
         while not stripes.wait(_POLL_INTERVAL_S):
             if cancelled.is_set():
                 raise TransferCancelledError(f"the transfer of {key!r} was cancelled")
-            if time.monotonic() >= stop_at:
+            if clock.running_s() >= stop_at:
                 stripes.stop()
     finally:
         stripes.stop()
@@ -179,7 +179,7 @@ def receive(
         )
     return Received(
         bytes=sum(stripes.received_bytes.values()),
-        seconds=time.monotonic() - begin,
+        seconds=clock.running_s() - begin,
         sources=tuple(addresses[number] for number, count in stripes.received_bytes.items() if count),
         replanned=stripes.replanned,
     )
@@ -209,7 +209,7 @@ class _SourceConnection(BulkConnection):
             self.connected = True
             self.attach(sock)  # raises if the connection was aborted while it connected
             cancelled = self._cancelled
-            while cancelled and not readable(sock, _CANCEL_CHECK_S) and time.monotonic() < self._until_s:
+            while cancelled and not readable(sock, _CANCEL_CHECK_S) and clock.running_s() < self._until_s:
                 if cancelled.is_set():
                     raise TransferCancelledError(f"the transfer of {request['key']!r} was cancelled")
             sock.settimeout(self._left_s())
@@ -225,7 +225,7 @@ class _SourceConnection(BulkConnection):
         return reply
 
     def _left_s(self) -> float:
-        return max(self._until_s - time.monotonic(), 0.001)
+        return max(self._until_s - clock.running_s(), 0.001)
 
 
 class _Stream(threading.Thread):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.errors import TransferCancelledError, TransferError
 from keepstep.worker.transfer.nccl_link import NcclLink
@@ -119,11 +120,11 @@ class DeviceCopy:
         return self._store.get(key).decode()
 
     def _wait(self, is_done: Callable[[], bool], poll_s: float = _POLL_S) -> None:
-        started_s = checked_s = time.monotonic()
+        started_s = checked_s = clock.running_s()
         while not self._cancelled.is_set():
             if is_done():
                 return
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if now_s - started_s > self._timeout_s:
                 raise TransferError(f"no progress for {self._timeout_s:g} s")
             if now_s - checked_s > _PEER_POLL_S:

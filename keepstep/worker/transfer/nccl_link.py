@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.worker.process.devices import without_error_handling
 from keepstep.worker.process.torch_internals import HAS_NCCL2, RELEASE
 from keepstep.worker.transfer.errors import TransferError
@@ -89,7 +90,7 @@ class NcclLink:
     def close(self) -> None:
         """Abort the communicator. Raises TransferError if its kernel still runs after ABORT_TIMEOUT_S."""
         self._calls.put(None)
-        self._thread.join(ABORT_TIMEOUT_S)
+        clock.join(self._thread, ABORT_TIMEOUT_S)
         if self._in_flight is not None and not self._stream.query():
             raise TransferError(f"an NCCL transfer still runs {ABORT_TIMEOUT_S:.0f} s after its abort")
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
+from keepstep import clock
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.transfer.protocol import CHUNK_BYTES
 
@@ -42,7 +43,7 @@ class _Pool:
     @contextlib.contextmanager
     def acquire(self, timeout_s: float) -> Iterator[torch.Tensor]:
         try:
-            buffer = self._free.get(timeout=timeout_s)
+            buffer = clock.get(self._free, timeout_s)
         except queue.Empty:
             raise OSError("no pinned buffer became free in time") from None
         try:
@@ -59,7 +60,7 @@ class _Pool:
                 target.copy_(source, non_blocking=True)
             done = self.stream.record_event()
             while not done.query():
-                if time.monotonic() > deadline_s:
+                if clock.running_s() > deadline_s:
                     raise RuntimeError("timed out")
                 time.sleep(_POLL_S)
         except RuntimeError as error:
@@ -95,13 +96,13 @@ class DeviceBuffer:
         self._pool.stream.wait_stream(torch.cuda.current_stream(tensor.device))
 
     def read(self, offset: int, into: memoryview) -> None:
-        size, deadline_s = len(into), time.monotonic() + _READ_TIMEOUT_S
+        size, deadline_s = len(into), clock.running_s() + _READ_TIMEOUT_S
         with self._pool.acquire(_READ_TIMEOUT_S) as pinned:
             self._pool.copy(pinned[:size], self.data[offset : offset + size], deadline_s)
             into[:] = memory_of(pinned)[:size]
 
     def write(self, offset: int, data: memoryview) -> None:
-        size, deadline_s = len(data), time.monotonic() + _WRITE_TIMEOUT_S
+        size, deadline_s = len(data), clock.running_s() + _WRITE_TIMEOUT_S
         with self._pool.acquire(_WRITE_TIMEOUT_S) as pinned:
             memory_of(pinned)[:size] = data
             self._pool.copy(self.data[offset : offset + size], pinned[:size], deadline_s)
@@ -111,10 +112,10 @@ def await_event(
     event: torch.cuda.Event, timeout_s: float, cancelled: Callable[[], bool] = lambda: False
 ) -> None:
     """Poll an event. Raises RuntimeError if the device fails, after the timeout, or when cancelled."""
-    deadline_s = time.monotonic() + timeout_s
+    deadline_s = clock.running_s() + timeout_s
     pause_s = _POLL_S
     while not event.query():
-        if cancelled() or time.monotonic() > deadline_s:
+        if cancelled() or clock.running_s() > deadline_s:
             raise RuntimeError("a copy on the GPU did not finish")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _LONGEST_POLL_S)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import socket
 import ssl
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep import clock
 from keepstep.errors import InvariantError, WireError
 from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.wire.transport.framing import MAX_FRAME_BYTES
@@ -139,7 +139,7 @@ class StateServer:
             offer.withdrawn = True
             for connection in offer.users:
                 connection.abort()  # wakes a thread that is in the middle of sending
-            if not self._changed.wait_for(lambda: offer.sending == 0, timeout=_ABORT_TIMEOUT_S):
+            if not clock.wait_for(self._changed, lambda: offer.sending == 0, _ABORT_TIMEOUT_S):
                 raise InvariantError(
                     f"{key!r} is still being sent {_ABORT_TIMEOUT_S} s after its sockets were shut down"
                 )
@@ -199,7 +199,7 @@ class StateServer:
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """Wait up to `wait_s` for an offer under `key` of a step later than `after`."""
-        until = time.monotonic() + wait_s
+        until = clock.running_s() + wait_s
 
         def found() -> _Offer | None:
             offer = self._offers.get(key)
@@ -207,10 +207,10 @@ class StateServer:
 
         while True:
             with self._changed:
-                left = min(until - time.monotonic(), _WATCH_INTERVAL_S)
+                left = min(until - clock.running_s(), _WATCH_INTERVAL_S)
                 self._changed.wait_for(lambda: found() or self._closed, timeout=max(left, 0.0))
                 offer = found()
-            if offer is not None or self._closed or time.monotonic() >= until:
+            if offer is not None or self._closed or clock.running_s() >= until:
                 return offer
             # Peek below TLS, only to detect EOF.
             if readable(sock, 0) and not socket.socket.recv(sock, 1, socket.MSG_PEEK):

@@ -35,8 +35,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Stop the shutdown's clock, so that only the deadlines that a test passes can expire."""
-    clock = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(shutdown, "time", clock)
+    clock = SimpleNamespace(now_s=time.monotonic(), running_s=lambda: clock.now_s)
+    monkeypatch.setattr(shutdown, "clock", clock)
     return clock
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup
@@ -274,7 +275,7 @@ class SaveQueue:
 
     def _wait(self, link: GenerationGroups | None, condition: Callable[[], bool]) -> None:
         """Raise if `link` breaks, or if a save waits for longer than the group's timeout outside a recovery."""
-        began_s = since_s = time.monotonic()
+        began_s = since_s = clock.running_s()
         limit_s = self._table.timeout_s(self._group.spec.key)
         while self._error is None:
             if link is not None and link.is_broken:
@@ -282,7 +283,7 @@ class SaveQueue:
             if condition():
                 return
             self._issuer.check_recoverable()
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if self._issuer.is_recovering() or not self.is_running:
                 since_s = now_s
             if now_s - since_s > limit_s:

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.patching.patches import Patches
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.async_saves.save_queue import SaveFuture, SaveQueue, pack
@@ -199,12 +200,12 @@ class AsyncSaves:
 
     def _await_callbacks(self) -> None:
         """Wait once for the callbacks of a save that has just ended. No snapshot can be taken while they run."""
-        deadline_s = time.monotonic() + _CALLBACKS_S
+        deadline_s = clock.running_s() + _CALLBACKS_S
         for queue in self._queues.values():
             for future, _ in queue.saves:
                 if future.done() and future not in self._awaited:
                     self._awaited.add(future)
-                    while not future.is_settled and time.monotonic() < deadline_s:
+                    while not future.is_settled and clock.running_s() < deadline_s:
                         time.sleep(_CALLBACKS_POLL_S)
 
     def before_barrier(self, link: GenerationGroups) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
@@ -50,7 +50,7 @@ class Agreement:
     batched: frozenset[str] = frozenset()
     expected: Mapping[str, Expected] = field(default_factory=dict)
     has_replacements: bool = False
-    reached_s: float = field(default_factory=time.monotonic)
+    reached_s: float = field(default_factory=clock.running_s)
 
     def replayed(self, name: str) -> int:
         """Return how many entries of a channel must go through the log, because another member has them in its own."""

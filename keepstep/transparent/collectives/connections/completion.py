@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from keepstep import clock
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
@@ -81,7 +82,7 @@ class DeviceWatcher:
         with self._changed:
             if not self._is_stopped:
                 self._waiting.append((work, on_end))
-                self._busy_since_s = time.monotonic()
+                self._busy_since_s = clock.running_s()
                 self._changed.notify()
                 return
         on_end(RuntimeError("the communicator was aborted"))
@@ -113,7 +114,7 @@ class DeviceWatcher:
         for one in ended:
             with self._changed:
                 self._waiting.remove(one)
-                self._busy_since_s = time.monotonic()
+                self._busy_since_s = clock.running_s()
             work, on_end = one
             on_end(_error_of(work.wait))
         return bool(ended)

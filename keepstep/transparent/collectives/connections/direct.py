@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from keepstep import clock
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_group import NcclGroup
@@ -55,9 +56,9 @@ class DirectWork(dist.Work):
         if self._observers:
             self._observe()
         if timeout:  # as in PyTorch, this blocks the host
-            deadline_s = time.monotonic() + timeout.total_seconds()
+            deadline_s = clock.running_s() + timeout.total_seconds()
             while not self.is_completed():
-                if time.monotonic() > deadline_s:
+                if clock.running_s() > deadline_s:
                     raise RuntimeError(f"Operation timed out after {timeout.total_seconds():g} s")
                 time.sleep(POLL_S)
         return True

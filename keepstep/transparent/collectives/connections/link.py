@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError
@@ -184,10 +185,10 @@ class GenerationGroups:
 
     def await_exits(self, interrupted: Callable[[], bool]) -> bool:
         """Wait until every rank's script has ended. Return False once `interrupted()`."""
-        began_s, size = time.monotonic(), len(self.generation.ranks)
+        began_s, size = clock.running_s(), len(self.generation.ranks)
         exited = self.store.add(self.exit_key, 1)
         while exited < size:
-            time.sleep(poll_scale(size) * min(_MAX_EXIT_POLL_S, 0.002 + (time.monotonic() - began_s) / 10))
+            time.sleep(poll_scale(size) * min(_MAX_EXIT_POLL_S, 0.002 + (clock.running_s() - began_s) / 10))
             if interrupted():
                 return False
             exited = self.store.add(self.exit_key, 0)
@@ -259,8 +260,8 @@ class GenerationGroups:
         if self.operations and not isinstance(self.fabric, NcclFabric):
             self.close()
             self.fabric.abort()
-            deadline_s = time.monotonic() + _EXIT_WAIT_S
-            while self.operations and not self.fabric.is_quiesced and time.monotonic() < deadline_s:
+            deadline_s = clock.running_s() + _EXIT_WAIT_S
+            while self.operations and not self.fabric.is_quiesced and clock.running_s() < deadline_s:
                 time.sleep(POLL_INTERVAL.total_seconds())
         if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
             GlooFabric.abort(self.fabric)

@@ -8,10 +8,10 @@ holds up, such as a replacement. Otherwise the timeout expires.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Hashable
 from typing import NamedTuple
 
+from keepstep import clock
 from keepstep.transparent.collectives.connections.direct import DirectOperations
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupTable
@@ -51,7 +51,7 @@ class TimeoutClock:
 
     def expired(self, link: GenerationGroups | None) -> Wait | None:
         """Return the wait whose timeout has expired, if any. Pass None while reconnecting, which stops the clock."""
-        now_s, segment = time.monotonic(), self._segment
+        now_s, segment = clock.running_s(), self._segment
         waits = [] if link is None else self._waits(link)
         self._since_s = {wait: self._since_s.get(wait, now_s) for wait in waits}
         if (overdue := self._overdue) is not None:

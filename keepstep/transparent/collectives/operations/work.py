@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from keepstep import clock
 from keepstep.worker.groups.work import WaitTimer
 
 _TIMEOUT_POLL_S = 0.05
@@ -94,11 +95,11 @@ class PendingWork(dist.Work):
         return True
 
     def _wait_at_most(self, limit_s: float) -> None:
-        deadline_s = time.monotonic() + limit_s
+        deadline_s = clock.running_s() + limit_s
         while not self._running.acquire(timeout=min(limit_s, _TIMEOUT_POLL_S)):
             if self._is_recovering():
-                deadline_s = time.monotonic() + limit_s
-            elif time.monotonic() >= deadline_s:
+                deadline_s = clock.running_s() + limit_s
+            elif clock.running_s() >= deadline_s:
                 raise RuntimeError(f"Operation timed out: not all ranks arrived within {limit_s:g} s")
         self._running.release()
 

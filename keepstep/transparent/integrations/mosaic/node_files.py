@@ -18,6 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox import places
 
@@ -40,13 +41,13 @@ def _folder() -> Path:
 
 @contextlib.contextmanager
 def _locked(name: str, subject: str) -> Iterator[None]:
-    deadline_s = time.monotonic() + LOCK_TIMEOUT_S
+    deadline_s = clock.running_s() + LOCK_TIMEOUT_S
     with (_folder() / f"{name}.lock").open("wb") as file:
         while True:
             with contextlib.suppress(BlockingIOError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            if time.monotonic() > deadline_s:
+            if clock.running_s() > deadline_s:
                 raise TimeoutError(
                     f"another process has not prepared {subject} within {LOCK_TIMEOUT_S:.0f} s"
                 )

@@ -11,6 +11,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep import clock
 from keepstep.patching.patches import Patches
 from keepstep.transparent import notices
 from keepstep.transparent.sandbox.network.peers import SocketAddress, socket_inode
@@ -89,12 +90,12 @@ def _with_port(address: tuple[Any, ...], port: int) -> tuple[Any, ...]:
 
 
 def _claim(listener: _Listener) -> None:
-    deadline_s = time.monotonic() + CLAIM_TIMEOUT_S
+    deadline_s = clock.running_s() + CLAIM_TIMEOUT_S
     while listener.is_open():
         with contextlib.suppress(OSError):
             _move(listener)
             return
-        if time.monotonic() > deadline_s:
+        if clock.running_s() > deadline_s:
             notices.add(
                 f"port {listener.wanted.port} was still in use {CLAIM_TIMEOUT_S:.0f} s after a migration, so the "
                 f"script listens on port {listener.private_port} instead. Give each rank a port of its own"

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from types import CodeType, FrameType
 from typing import Any
 
+from keepstep import clock
 from keepstep.transparent import sandbox
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.process import cpython
@@ -124,8 +125,8 @@ def _is_scripts_own(stack: list[FrameType]) -> bool:
 
 
 def _poll(condition: Callable[[], bool], timeout_s: float) -> bool:
-    deadline_s = time.monotonic() + timeout_s
-    while not (holds := condition()) and time.monotonic() < deadline_s:
+    deadline_s = clock.running_s() + timeout_s
+    while not (holds := condition()) and clock.running_s() < deadline_s:
         time.sleep(_POLL_S)
     return holds
 

@@ -8,13 +8,13 @@ host has no room for copies.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
+from keepstep import clock
 from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, ROW_BYTES, BodyWriter, sum_columns
 from keepstep.worker.mirror.transport.entries import TensorPart
@@ -57,9 +57,9 @@ class Staged:
         torch.cuda.set_device(self.ready.device)  # a new thread would create a context on GPU 0
         tolerate_graph_capture()
         if not self.ready.query():
-            began_s = time.monotonic()
+            began_s = clock.running_s()
             await_event(self.ready, _COPY_TIMEOUT_S, lambda: self.abandoned)
-            self.device_busy_at_s = time.monotonic()
+            self.device_busy_at_s = clock.running_s()
             self.device_wait_s = self.device_busy_at_s - began_s
         target.write([self.header])
         target.write_from_gpu(self.sources, self.sums)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import itertools
 import secrets
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
 
+from keepstep import clock
 from keepstep.core.text import size
 from keepstep.core.types import Lineage
 from keepstep.inputs.host_memory import has_room_for_copies
@@ -94,7 +94,7 @@ class Uplink:
                 self.obsolete.clear()
         if self._writer is not None and self._writer.failure:
             self.fail(self._writer.failure, self._writer.reason)
-        if wanted is None or self.is_open or time.monotonic() < self._retry_at_s:
+        if wanted is None or self.is_open or clock.running_s() < self._retry_at_s:
             return None
         if self._writer is None:
             self._mirror_bytes = reserve_bytes()
@@ -193,9 +193,9 @@ class Uplink:
 
         Call once per step, when no copies of parts are in use.
         """
-        began_s = time.monotonic()
+        began_s = clock.running_s()
         flushed = self.flush(backlog_bytes=backlog_bytes)
-        now_s, writer = time.monotonic(), self._writer
+        now_s, writer = clock.running_s(), self._writer
         self._stager.trim()
         if self.is_open and now_s >= self._memory_check_due_s:
             # A rank that makes copies already has their buffers.
@@ -227,7 +227,7 @@ class Uplink:
         """Give up the connection, and retry later."""
         self.close()
         self.failure, self.reason, self._waits = failure, reason, 0
-        self._retry_at_s = time.monotonic() + self._retry_s
+        self._retry_at_s = clock.running_s() + self._retry_s
         self._retry_s = min(2 * self._retry_s, LAST_RETRY_S)
 
     def close(self) -> None:
@@ -245,7 +245,7 @@ class Uplink:
 
     def _check_memory(self, needed_bytes: int) -> None:
         """Make host copies from now on only if each rank of this node has room for `needed_bytes`."""
-        self._memory_check_due_s = time.monotonic() + MEMORY_CHECK_S
+        self._memory_check_due_s = clock.running_s() + MEMORY_CHECK_S
         self._lacks_memory = not self.shares_memory and not has_room_for_copies(needed_bytes)
         if self._lacks_memory:
             self._client.warn(
@@ -273,12 +273,12 @@ class Uplink:
         writer = self._writer
         assert writer is not None
         while len(self._in_place) > leave:
-            began_s = time.monotonic()
+            began_s = clock.running_s()
             timeout_s = self._timeout_s + self._queued_bytes(writer) / MIN_BYTES_PER_S
             if not writer.wait(self._in_place.popleft(), timeout_s):
                 self._in_place.clear()
                 writer.close(f"no acknowledgement within {timeout_s:.1f} s")
-            self._in_place_wait_s += time.monotonic() - began_s
+            self._in_place_wait_s += clock.running_s() - began_s
 
     def _wait(self, ticket: int, timeout_s: float) -> bool:
         writer = self._writer

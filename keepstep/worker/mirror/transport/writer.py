@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
+from keepstep import clock
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire.memory.mirror_memory import RequestFile
 from keepstep.wire.mirrors import MAX_KEY_CHARS, MAX_META_BYTES, MirrorEntry, MirrorPut, MirrorReply
@@ -171,7 +171,7 @@ class MirrorWriter:
     def wait(self, ticket: int, timeout_s: float, cancelled: Callable[[], bool] = lambda: False) -> bool:
         """Wait until the ticket is done. Return False after a failure, the timeout or a cancellation."""
         with self._changed:
-            self._changed.wait_for(lambda: self.done(ticket) or self.failure or cancelled(), timeout_s)
+            clock.wait_for(self._changed, lambda: self.done(ticket) or self.failure or cancelled(), timeout_s)
             return self.done(ticket)
 
     def wake(self) -> None:
@@ -183,7 +183,7 @@ class MirrorWriter:
         """Abandon the queued changes. No entry whose parts are read after this call is ever stored."""
         self._fail("unreachable", reason)
         if threading.current_thread() is not self._thread:
-            self._stopped_reading.wait(_JOIN_TIMEOUT_S)
+            clock.wait(self._stopped_reading.wait, _JOIN_TIMEOUT_S)
 
     def _describe(self, key: str, size_bytes: int, step: int, meta: bytes = b"") -> MirrorEntry:
         if len(key) > MAX_KEY_CHARS or len(meta) > MAX_META_BYTES:
@@ -320,7 +320,7 @@ class MirrorWriter:
             if self.failure:
                 return None
             if not self._running:
-                self._measured_until_s = time.monotonic()
+                self._measured_until_s = clock.running_s()
             change = self._queue.popleft()
             self._running[change.request.ticket] = change
             if self._queue and self._data_threads:
@@ -357,7 +357,7 @@ class MirrorWriter:
                 entries[request.entry.key] = request.entry
             self.entries = entries
             self.sent_bytes += body.size_bytes
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             self.sending_s += now_s - self._measured_until_s
             self._measured_until_s = now_s
             self._acknowledge(request.ticket, reply)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from keepstep import clock
 from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.checksums import checksums
@@ -53,10 +54,10 @@ def await_request(session: Session, target: int) -> None:
     """Wait until `target` has called `fetch` or `decline`. Raises TimeoutError."""
     store, limit_s = session.store, _limit_s(session)
     assert store is not None
-    deadline_s = time.monotonic() + limit_s
+    deadline_s = clock.running_s() + limit_s
     # A blocking request would lock the script's thread out of the store.
     while not store.check([f"device/{target}/request"]):
-        if time.monotonic() > deadline_s:
+        if clock.running_s() > deadline_s:
             raise TimeoutError(f"worker {target} did not request its state within {limit_s:g} s")
         time.sleep(_POLL_S)
 

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.events import MirrorChanged
 from keepstep.worker.mirror.mirror import Coverage, ShardMirror
 from keepstep.worker.mirror.shard.codec import CODEC
@@ -68,8 +69,10 @@ class MirrorAssignment:
         """
         session = self._session
         with session.lock:
-            session.lock.wait_for(
-                lambda: not session.directory.mirrors_pending or session.needs_recovery, DECISION_WAIT_S
+            clock.wait_for(
+                session.lock,
+                lambda: not session.directory.mirrors_pending or session.needs_recovery,
+                DECISION_WAIT_S,
             )
         self.follow()
 
@@ -81,7 +84,7 @@ class MirrorAssignment:
         self._is_required, self._rank = True, session.rank
         self._report(self.mirror.coverage)
         with session.lock:
-            session.lock.wait_for(lambda: self.node or session.needs_recovery, DECISION_WAIT_S)
+            clock.wait_for(session.lock, lambda: self.node or session.needs_recovery, DECISION_WAIT_S)
 
     def _report(self, coverage: Coverage) -> None:
         session = self._session

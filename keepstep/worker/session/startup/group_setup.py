@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Callable, Iterator
 
+from keepstep import clock
 from keepstep.core.events import SelfCheckFailed
 from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.errors import UsageError
@@ -40,5 +40,5 @@ def group_setup(
             reason = describe_setup_failure(error)
             session.link.deliver(SelfCheckFailed(worker=session.worker, check=STARTUP, reason=reason))
             session.segment.enter(Phase.WAITING)
-            threading.Event().wait(RESTART_TIMEOUT_S)
+            clock.sleep(RESTART_TIMEOUT_S)
         raise

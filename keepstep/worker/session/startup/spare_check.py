@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from keepstep import clock
 from keepstep.core.events import SpareChecked
 from keepstep.core.faults import CheckFault
 from keepstep.exit_codes import EXIT_CHECK_FAILED
@@ -126,14 +127,14 @@ class SpareCheck:
             done.set()
 
         threading.Thread(target=work, name="keepstep-check", daemon=True).start()
-        if not done.wait(FIRST_DEADLINE_S):
+        if not clock.wait(done.wait, FIRST_DEADLINE_S):
             self._report(
                 CheckResult(
                     f"the device returned no result within {FIRST_DEADLINE_S:.0f} s", 0, FIRST_DEADLINE_S
                 )
             )
         if passed != [True] and not self._session.groups.observing:
-            threading.Event().wait(FAILED_CHECK_WAIT_S)
+            clock.sleep(FAILED_CHECK_WAIT_S)
             self._session.terminate("the device check failed", status=EXIT_CHECK_FAILED)
 
     def recheck(self) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from keepstep import clock
 from keepstep.core.detection.heartbeats import HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
@@ -53,20 +54,17 @@ def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
     assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "a second outage"
 
 
-def test_controller_pause_restarts_the_timers() -> None:
+def test_the_counted_part_of_a_controller_pause_misses_no_heartbeat() -> None:
     watch = HeartbeatMonitor()
-    watch_until(watch, 1.0, a=0.9)
-    assert watch.step(agents_heard(a=0.9), 6.0) == [], "the controller was paused for five seconds"
-    assert watch_until(watch, 7.0, 6.1, a=0.9) == []
-    (event,) = watch_until(watch, 7.2, 7.1, a=0.9)
-    assert isinstance(event, HeartbeatMissed) and event.silent_s < 1.2
+    assert watch.step(agents_heard(a=0.0), heartbeat_s(1)) == []
+    assert watch.step(agents_heard(a=0.0), heartbeat_s(1) + clock.LARGEST_GAP_S) == []
 
 
 def test_controller_pause_keeps_track_of_silent_agents() -> None:
     watch = HeartbeatMonitor()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
-    assert watch.step(agents_heard(a=0.0), 9.0) == []
-    assert watch.step(agents_heard(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
+    assert watch.step(agents_heard(a=0.0), 1.5 + clock.LARGEST_GAP_S) == []
+    assert watch.step(agents_heard(a=2.05), 2.1) == [HeartbeatResumed(node="a")]
 
 
 def test_longer_heartbeat_interval_extends_the_timeout() -> None:
@@ -116,14 +114,14 @@ def test_skipping_early_checks_misses_no_event() -> None:
     rng, every_check, fewer_checks = random.Random(3), HeartbeatMonitor(), HeartbeatMonitor()
     last_s, found, left_out = {"a": 0.0, "b": 0.0}, [], 0
     for tenth in range(600):
-        now_s = tenth / 10 + (tenth > 300) * 2.0  # includes one controller pause
+        now_s = tenth / 10 + (tenth > 300) * 2.0  # includes one late check
         for node in last_s:
             if rng.random() < (0.1 if 100 < tenth < 200 else 0.5):
                 last_s[node] = now_s
         if tenth == 400:
             last_s["c"] = now_s
         events = every_check.step(agents_heard(**last_s), now_s)
-        early = fewer_checks.is_early(now_s)
+        early = fewer_checks.pause_s(now_s) > 0
         assert events == ([] if early else fewer_checks.step(agents_heard(**last_s), now_s))
         found += events
         left_out += early

@@ -33,7 +33,8 @@ def waits_for(monkeypatch, durations_s, *, communicates):
             del running[end_s]
 
     for module in (executor_tasks, task_waits):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s, sleep=sleep))
+        monkeypatch.setattr(module, "clock", SimpleNamespace(running_s=lambda: clock.now_s))
+    monkeypatch.setattr(task_waits, "time", SimpleNamespace(sleep=sleep))
     tasks = TaskTracker()
     tasks._pid = executor_tasks.os.getpid()
     monkeypatch.setattr(task_waits, "tasks", tasks)

@@ -18,7 +18,11 @@ class Rank:
         self.now_s = 1000.0
         self.queued_s = 0
         clock = Mock(monotonic=lambda: self.now_s, monotonic_ns=lambda: int(self.now_s * 1e9))
+        self.cpu_s = 0.0
+        self.paused_s = 0.0
+        clock.thread_time = lambda: self.cpu_s
         monkeypatch.setattr(segment_timer, "time", clock)
+        monkeypatch.setattr(segment_timer, "clock", Mock(paused_s=lambda: self.paused_s))
         files = Mock(spec=os, pread=lambda *_: b"1 %d 1" % (self.queued_s * 10**9))
         monkeypatch.setattr(segment_timer, "os", files)
         monkeypatch.setattr(segment_timer.optimizers, "last_created_s", lambda: self.now_s - 0.1)
@@ -65,6 +69,26 @@ def test_waits_for_ranks_and_for_a_core_are_not_own_time(rank):
 
     rank.timed(0)
     assert rank.timed(1, wait).own_s == pytest.approx(1)
+
+
+def test_a_suspension_makes_no_long_segment(rank):
+    def suspend():
+        rank.paused_s += 9.5
+
+    rank.timed(0)
+    segment = rank.timed(1, suspend)
+    assert (segment.step_s, segment.own_s, segment.is_typical) == (0.5, 0.5, False)
+    assert rank.timed(2).is_typical
+
+
+def test_a_computation_that_holds_the_gil_is_own_time(rank):
+    def compute():
+        rank.paused_s += 9.5
+        rank.cpu_s += 10
+
+    rank.timed(0)
+    segment = rank.timed(1, compute)
+    assert (segment.own_s, segment.is_typical) == (10, True)
 
 
 def test_a_full_collection_is_not_own_time(rank, monkeypatch):

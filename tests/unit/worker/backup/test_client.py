@@ -341,8 +341,8 @@ def test_large_upload_resumes_after_partial_writes_over_tls(
 
 def test_waiting_for_the_slower_node_takes_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The slower node always answers after 0.15 s, which is within the limit."""
-    clock = SimpleNamespace(now_s=1000.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(backup_link, "time", clock)
+    clock = SimpleNamespace(now_s=1000.0, running_s=lambda: clock.now_s)
+    monkeypatch.setattr(backup_link, "clock", clock)
     link = backup_link.BackupLink(0.2, None, "", list)
     waits_s = []
     for _ in range(1000):
