@@ -30,7 +30,7 @@ tests:
           - exp_labels: {severity: critical, job: agents}
             exp_annotations:
               summary: "Nodes have no controller: failures are not repaired, and workers will exit soon"
-              description: "agents: 2 nodes, for over a minute. At --isolation-timeout (10 minutes) their workers exit. `keepstep status` shows the restart command."
+              description: "agents: 2 nodes, for over a minute. After 10 minutes without a step, or at --isolation-timeout, their workers exit. `keepstep status` shows the restart command."
               runbook_url: docs/operations.md#alert-controller-away
       - {eval_time: 5m, alertname: KeepstepControllerAway, exp_alerts: []}
 

@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "Nodes have no controller: failures are not repaired, and workers will exit soon"
-          description: "{{ $labels.job }}: {{ $value }} nodes, for over a minute. At --isolation-timeout (10 minutes) their workers exit. `keepstep status` shows the restart command."
+          description: "{{ $labels.job }}: {{ $value }} nodes, for over a minute. After 10 minutes without a step, or at --isolation-timeout, their workers exit. `keepstep status` shows the restart command."
           runbook_url: docs/operations.md#alert-controller-away
 
       # A failed scrape (up == 0) ends the series immediately, like a removed target.

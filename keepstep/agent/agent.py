@@ -122,10 +122,12 @@ class Agent:
             log_line=self._notify,
             has_job=lambda: self._spec is not None,
         )
+        if not config.embedded:
+            self.expect_remote_controller()
         self._peers = PeerService(
             config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )
-        self._follower = RaftFollower(config, self._controller.outage_s, self._controller.move)
+        self._follower = RaftFollower(config, self._controller.outage_s, self._follow_controller)
         self._follower.serve(self.rpc_handlers, self._peers)
         self._worker_service = WorkerService(
             config.advertise,
@@ -134,6 +136,7 @@ class Agent:
             self._peers,
             send=self._report,
             on_hello=self._on_hello,
+            workers_outlive_agent=not config.embedded,
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
         self._files = FileKeeper(config.node, self._dirs, self._workers, self._adoption, self._report)
@@ -200,7 +203,7 @@ class Agent:
                 self._files.run(socket),
                 self._diagnostics.log_indexer.run(),
                 watch_health(self._config.health, self._health_filter.submit),
-                self._controller.fail_after_outage(self._config.max_outage_s),
+                self._controller.fail_after_outage(self._config.controller_timeout_s, self._completed_steps),
                 self._follower.run(),
                 self._remove_stale_locks(),
             ):
@@ -272,6 +275,18 @@ class Agent:
             self._dirs.guard()
 
     # ---- controller messages ----
+
+    def expect_remote_controller(self) -> None:
+        """Apply the user's isolation timeout from now on, because the controller is in another process."""
+        self._controller.outage_limit_s = self._config.isolation_timeout_s
+
+    def _follow_controller(self, url: str) -> None:
+        self._controller.move(url)
+        if self._config.on_failover is not None:
+            self._config.on_failover(url)
+
+    def _completed_steps(self) -> int:
+        return sum(worker.segment.step for worker in self._workers.living())
 
     async def _run_connection(self) -> None:
         try:

@@ -13,7 +13,7 @@ from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.agent.network import ProberApi
 from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
-from keepstep.wire.messages import JobSpec
+from keepstep.wire.messages import ISOLATION_TIMEOUT_S, JobSpec
 from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 from keepstep.wire.transport.tls import TlsFiles
 
@@ -49,10 +49,9 @@ class AgentConfig:
         record_bytes: Overrides the job's setting unless None.
         orphan_timeout_s: Overrides the job's setting unless None. Defaults to 5 s when embedded.
         record_ack_s: Overrides the job's setting unless None.
-        controller_timeout_s: How long an embedded agent runs without a controller. They share a process, so
-            an outage means that this process was starved or paused, and must not stop the workers soon.
-        isolation_timeout_s: The same limit for a standalone agent, whose controller may be restarting or
-            partitioned.
+        controller_timeout_s: How long the agent runs with neither a controller nor a completed step.
+        isolation_timeout_s: The user's limit on the time without a controller, which replaces the former and also
+            ends ranks that train. An embedded agent has none while its controller is in the same process.
         stop_grace_s: The delay before SIGKILL once the job has ended.
         signal_grace_s: The delay before SIGKILL after a forwarded signal. None uses `stop_grace_s`.
         cpus: The CPUs that each slot's workers are bound to.
@@ -65,6 +64,7 @@ class AgentConfig:
         prober: The fleet monitor's prober, which runs only if the controller asks for it.
         host_controller: Starts a controller from the directory that `keepstep.agent.control.failover`
             prepared. None if this node cannot host one.
+        on_failover: Called with the address of a controller that has taken over.
     """
 
     controller_url: str
@@ -84,8 +84,8 @@ class AgentConfig:
     record_bytes: int | None = None
     orphan_timeout_s: float | None = None
     record_ack_s: float | None = None
-    controller_timeout_s: float = 600.0
-    isolation_timeout_s: float = 600.0
+    controller_timeout_s: float = ISOLATION_TIMEOUT_S
+    isolation_timeout_s: float | None = None
     stop_grace_s: float = 5.0
     signal_grace_s: float | None = None
     cpus: Mapping[int, frozenset[int]] = field(default_factory=dict)
@@ -97,11 +97,7 @@ class AgentConfig:
     health: HealthWatch | None = None
     prober: ProberApi | None = None
     host_controller: Callable[[Path], Awaitable[None]] | None = None
-
-    @property
-    def max_outage_s(self) -> float:
-        """How long the agent keeps running without a controller."""
-        return self.controller_timeout_s if self.embedded else self.isolation_timeout_s
+    on_failover: Callable[[str], None] | None = None
 
     @property
     def peer_server_tls(self) -> ssl.SSLContext | None:

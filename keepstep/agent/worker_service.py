@@ -50,6 +50,7 @@ class WorkerService:
         *,
         send: Callable[[Event], None],
         on_hello: Callable[[int], None],
+        workers_outlive_agent: bool = False,
     ) -> None:
         self.spec: JobSpec | None = None
         self._advertise = advertise
@@ -58,6 +59,7 @@ class WorkerService:
         self._peers = peers
         self._send = send
         self._on_hello = on_hello
+        self._workers_outlive_agent = workers_outlive_agent
 
     def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
@@ -92,6 +94,7 @@ class WorkerService:
                 world_size=worker.world_size or spec.world_size,
                 orphan_timeout_s=spec.orphan_timeout_s,
                 advertise=self._advertise,
+                outlives_agent=self._workers_outlive_agent,
                 **spec.worker_settings(),
             )
         )

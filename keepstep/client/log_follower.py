@@ -16,12 +16,12 @@ from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RemoteJob, RequestFailed, Warn, status_of
 from keepstep.client.log_query import live_nodes, open_saved_tails, warn_failed_streams, warn_remote_logs
 from keepstep.client.logs import LogStream, MergedLog, from_files, from_node, widened
-from keepstep.config.settings import SETTINGS_BY_KEY
+from keepstep.wire.messages import ISOLATION_TIMEOUT_S
 
 INTERVAL_S = 0.5
 DOWN_INTERVAL_S = 2.0  # longer, because each poll reads the whole ledger
-# How long to wait for a missing controller. By default, agents run this long without one.
-DOWN_TIMEOUT_S: float = SETTINGS_BY_KEY["isolation_timeout"].default
+# How long to wait for a missing controller. Agents whose ranks stand still wait as long.
+DOWN_TIMEOUT_S = ISOLATION_TIMEOUT_S
 DEAD_JOB_TIMEOUT_S = 5.0  # for a job that exited with its controller, whose last entry may be pending
 REMOTE_TIMEOUT_S = 60.0  # for a remote job, which has probably ended but has no local ledger to say so
 

@@ -29,7 +29,7 @@ class FailoverState:
     Attributes:
         quorum: The failover membership, with this node as the leader.
         policy: The health policy as TOML.
-        embedded_node: The node whose agent and ranks exited with the previous controller, if any.
+        embedded_node: The node whose agent ran in the previous controller's process, if any.
         advertise: This node's address.
         port: The port on which the previous controller listened.
         gone_since_s: The time of the last contact with it, on this machine's monotonic clock.

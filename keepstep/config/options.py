@@ -41,6 +41,7 @@ from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables, of_launcher
+from keepstep.wire.messages import ISOLATION_TIMEOUT_S
 
 LOOPBACK = "127.0.0.1"
 _CHECKPOINT_DETAILS = ("checkpoint_every", "checkpoint_keep", "checkpoint_timeout", "resume_with_changes")
@@ -64,7 +65,8 @@ class NodeOptions:
     run_dir: Path | None
     stop_grace_s: float
     join_timeout_s: float
-    isolation_timeout_s: float
+    isolation_timeout_s: float | None
+    controller_timeout_s: float = ISOLATION_TIMEOUT_S
     drain_grace_s: float | None  # None: scaled with the workload
     drain_signal: signal.Signals
     shown_slots: frozenset[int] | None = None

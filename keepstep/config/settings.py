@@ -580,8 +580,9 @@ SETTINGS = (
         commands=NODE_COMMANDS,
         parse=parsers.duration,
         metavar="DURATION",
-        default_text="10min",
-        description="How long this node keeps training without a controller before it stops its workers.",
+        unset="10min after the last step",
+        description="How long this node runs without a controller before it stops its workers. If set, it also "
+        "stops ranks that still train.",
     ),
     Setting(
         name="takeover-timeout",

@@ -33,7 +33,7 @@ RETRY_S = 0.2
 LOG_AFTER_S = 5.0
 DISK_FULL_RETRY_S = 60.0  # time before retrying a node whose disk was full
 NO_REPLY_RETRY_S = 10.0  # time before retrying a node that did not accept entries
-COMMIT_TIMEOUT_S = 600.0  # matches how long a node continues without a controller
+COMMIT_TIMEOUT_S = 600.0  # then the controller exits, which ends no rank
 MAX_REASONS = 4  # nodes named in a message
 MAX_BATCH_ENTRIES = 500  # entries per AppendEntries request
 MAX_BATCH_BYTES = 2 << 20  # of their bodies, which grow with the job. A request must fit in one frame.
@@ -115,6 +115,7 @@ class Replicator:
         self._changed = asyncio.Condition()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._released = asyncio.Event()
+        self.has_stepped_down = False  # `SupersededError` was raised
         self._logged: tuple[str, ...] | None = None
         self._explained_nodes = 1  # a lack of failover is explained for two nodes, and again for three
         self._inherited = self.quorum.followers  # already logged by a previous controller
@@ -178,6 +179,7 @@ class Replicator:
             self._changed.notify_all()
             while not (self.quorum.settled(length) or self._released.is_set()):
                 if self.quorum.superseded:
+                    self.has_stepped_down = True
                     raise SupersededError("a controller on another node has taken over")
                 await self._change_within(RETRY_S)
                 waited_s = clock.running_s() - began_s
@@ -185,6 +187,7 @@ class Replicator:
                     warned = True
                     self._log_line(f"cannot commit decisions until {self._missing(length)} responds", "error")
                 if waited_s > COMMIT_TIMEOUT_S:
+                    self.has_stepped_down = True
                     raise SupersededError(
                         f"this controller could not reach its followers for {COMMIT_TIMEOUT_S:.0f} s"
                     )

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
 from keepstep import clock
+from keepstep.agent.peers.client import probe
 from keepstep.client.connect import http_url
 from keepstep.client.discovery import (
     call_agent,
@@ -21,6 +23,8 @@ from keepstep.config.failover_state import FailoverState, build_failover_state
 from keepstep.config.options import RunOptions
 from keepstep.controller import resume
 from keepstep.controller.failover import FailoverConfig
+from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
+from keepstep.core.events import AgentDisconnected
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.errors import UsageError
 from keepstep.ledger.store import LedgerEntry
@@ -69,8 +73,10 @@ async def contact_absent_nodes(
     trust = Credentials(token=controller.token, tls=options.trust.tls)
     message = ControllerMoved(job=job, term=quorum.term, url=f"{url.replace('http', 'ws', 1)}/agent")
     async with asyncio.TaskGroup() as tasks:
-        if options.failover_state is not None and options.failover_state.embedded_node:
-            tasks.create_task(_declare_previous_node_lost(options.failover_state, controller))
+        state = options.failover_state
+        # A controller that was only restarted knows nothing recent about that node.
+        if state is not None and state.embedded_node and not _has_led(entries, quorum.term):
+            tasks.create_task(_report_previous_node(state, peers.get(state.embedded_node, ""), controller))
         for wait_s in chain(repeat(ANNOUNCE_INTERVAL_S, 10), repeat(POLL_S)):
             if options.failover_state is not None:
                 absent = [peer for node, peer in peers.items() if node not in controller.nodes]
@@ -83,8 +89,18 @@ async def contact_absent_nodes(
                 replicator.supersede(found.url)
 
 
-async def _declare_previous_node_lost(failover_state: FailoverState, controller: Controller) -> None:
-    """Declare lost the node whose embedded agent exited with the previous controller.
+def _has_led(entries: Sequence[LedgerEntry], term: int) -> bool:
+    """Return whether the controller of this term has run before."""
+    return any(
+        entry.kind == "note" and '"about":"controller"' in entry.body and entry.value()["term"] == term
+        for entry in entries
+    )
+
+
+async def _report_previous_node(failover_state: FailoverState, peer: str, controller: Controller) -> None:
+    """Report the absence of the agent that shared the previous controller's process, and listened at `peer`.
+
+    A closed port proves that this process has exited, and its ranks with it. A silent node may return.
 
     First wait briefly for other nodes to reconnect. Only they know the current step, which the ledger does
     not record, and no rank can be replaced without them.
@@ -92,8 +108,16 @@ async def _declare_previous_node_lost(failover_state: FailoverState, controller:
     known, until_s = controller.status(1)["published"], clock.running_s() + RECONNECT_WAIT_S
     while controller.status(1)["published"] <= known and clock.running_s() < until_s:
         await asyncio.sleep(RECONNECT_POLL_S)
-    reason = "its agent was gone with the earlier controller"
-    controller.lose_agent(failover_state.embedded_node, reason, failover_state.gone_since_s)
+    node = failover_state.embedded_node
+    answer = await probe(peer, PROBE_TIMEOUT_S)
+    if node in controller.nodes:
+        return
+    since_s = clock.running_s() - (time.monotonic() - failover_state.gone_since_s)
+    if answer == "refused":
+        controller.lose_agent(node, "its agent was gone with the earlier controller", since_s)
+    else:
+        reason = "its agent went silent with the earlier controller"
+        controller.report(AgentDisconnected(node=node, reason=reason, first_evidence_s=since_s))
 
 
 def check_not_superseded(resumed: resume.ResumedRun, options: RunOptions) -> None:

@@ -1,7 +1,8 @@
 """Run a job's controller, optionally with an embedded agent in the same process.
 
 The two communicate over the network, as they would on separate machines. This module handles the run
-directory, signals, the terminal and the order of shutdown.
+directory, signals, the terminal and the order of shutdown. If the controller loses its role, the agent and its ranks
+stay in the job, and the process continues like the launcher of any other node.
 """
 
 from __future__ import annotations
@@ -46,13 +47,15 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
+from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.launcher import failover
 from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.archive import archive_previous_run
 from keepstep.launcher.console import Terminal
+from keepstep.launcher.controller_host import ControllerHost
 from keepstep.launcher.dashboard import OnDemandDashboard
 from keepstep.launcher.join_command import add_node_advice, agent_arguments, join_url
-from keepstep.launcher.node import agent_config
+from keepstep.launcher.node import NodeExit, agent_config
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.launcher.signals import handling_signals
@@ -187,6 +190,7 @@ class _Job:
         self._view: dict[str, Any] | None = None
         self._has_agent = options.node is not None
         self._embedded_agent: Agent | None = None
+        self._node_exit: NodeExit | None = None  # set once the agent outlives the controller
         self.terminal = Terminal(
             draw=lambda: draw_table(self._view), progress=lambda: progress_line(self._view)
         )
@@ -212,6 +216,9 @@ class _Job:
             policy=options.policy,
             exclusions_dir=options.exclusions_dir,
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
+        )
+        self._host = ControllerHost(
+            replace(options.trust, token=self.controller.token), self.terminal.log_line
         )
         self._webhook = self._make_webhook()
         self.monitor = self._make_monitor()
@@ -281,6 +288,7 @@ class _Job:
                 limits.raise_open_files()  # one socket per agent, and there may be no local agent to raise it
                 with short_gc_pauses():
                     code = await self.controller.run()
+                self._keep_agent_if_replaceable(code)
             finally:
                 publishing.cancel()
                 status_task.cancel()
@@ -290,19 +298,49 @@ class _Job:
                     supervising.cancel()
                 if self.monitor is not None:
                     await self.monitor.close()
-                if agent is not None:
+                if agent is not None and self._node_exit is None:
                     await self._end_agent(agent)
                 if self._webhook is not None:
                     await self._webhook.close()
                 await server.stop()
-                await dashboard.close()
-        heads.seal()
+                if self._node_exit is None:
+                    await dashboard.close()
+            heads.seal()
+            if self._node_exit is not None:
+                assert agent is not None and node is not None
+                try:
+                    with handling_signals({node.drain_signal}, self._node_exit.on_signal):
+                        return await self._node_exit.wait(agent, self._host, node.name or "node0", job)
+                finally:
+                    await dashboard.close()  # it follows the new controller
         if code == 0 and (missed := missed_faults(os.environ.get("KEEPSTEP_FAULTS", ""), self._run_dir.path)):
             log_line(missed, "warning")
         for line in overhead_lines(self.controller.overhead.body()):
             log_line(line)
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code
+
+    def _keep_agent_if_replaceable(self, code: int) -> None:
+        """Keep this node in the job if its controller has exited with `code`, and another can lead the job."""
+        agent = self._embedded_agent
+        node = self._options.node
+        if (
+            agent is None
+            or node is None
+            or not self._has_agent
+            or agent.ended is not None
+            or self._stop_signals
+        ):
+            return
+        replicator = self.controller.replicator
+        has_crashed = code == EXIT_INTERNAL and not resume.has_ended(self._ledger)
+        if replicator.has_stepped_down or (has_crashed and len(replicator.quorum.followers) > 1):
+            self._node_exit = NodeExit(node, self.terminal, agent)
+            self._view = None
+            agent.expect_remote_controller()
+            self.terminal.log_line(
+                "this node's workers keep running, and join the next controller", "warning"
+            )
 
     async def _publish(self, url: str, dashboard: OnDemandDashboard) -> None:
         """Save the job's address as soon as the disk allows it. Then start the dashboard, which reads it."""
@@ -357,10 +395,15 @@ class _Job:
                     control_address=self._control_address,
                     embedded=True,
                     console=self._show,
+                    log_line=self._log_for_agent,
+                    host_controller=self._host.start,
+                    on_failover=self.controller.replicator.supersede,
                 )
             )
             await self._embedded_agent.run()
         except Exception as error:
+            if self._node_exit is not None:
+                raise
             logging.getLogger("keepstep").debug("the agent failed", exc_info=True)
             reason = f"the agent failed: {error or type(error).__name__}"
             has_joined = self._embedded_agent is not None and self._embedded_agent.joined
@@ -393,11 +436,14 @@ class _Job:
 
     async def _end_agent(self, agent: asyncio.Task[None]) -> None:
         """Wait for the agent to exit after Stop, then cancel it. A cancelled agent still stops its workers."""
-        replaced = self.controller.replicator.quorum.superseded  # a replaced controller sends no Stop
-        done, _ = await asyncio.wait({agent}, timeout=0 if replaced else AGENT_END_TIMEOUT_S)
+        done, _ = await asyncio.wait({agent}, timeout=AGENT_END_TIMEOUT_S)
         if not done:
             agent.cancel()
             await asyncio.wait({agent}, timeout=AGENT_END_TIMEOUT_S)
+
+    def _log_for_agent(self, text: str, level: str) -> None:
+        if self._node_exit is not None:  # until then, the controller reports the same events
+            self.terminal.log_line(text, level)
 
     def _show(self, line: ConsoleLine) -> None:
         assert self._options.node is not None
@@ -406,6 +452,9 @@ class _Job:
             self.terminal.line(line.text, error=line.stream == "stderr")
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
+        if self._node_exit is not None:
+            self._node_exit.on_signal(number)
+            return
         if self._supervisor is not None and self._supervisor.takes_signal(number):
             return
         self._stop_signals += 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -80,10 +80,71 @@ def agent_config(
         mirror_memory_bytes=node.mirror_memory_bytes,
         mirror_rails=mirror_rails(node.advertise, advertise),
         stop_grace_s=node.stop_grace_s,
+        signal_grace_s=node.signal_grace_s,
+        controller_timeout_s=node.controller_timeout_s,
         isolation_timeout_s=node.isolation_timeout_s,
         cpus=numa.bindings(node.numa_binding, node.slots, log_line),
         **role,
     )
+
+
+class NodeExit:
+    """The stop signals and the exit code of a launcher whose controller is in another process."""
+
+    def __init__(self, node: NodeOptions, terminal: Terminal, agent: Agent | None = None) -> None:
+        self._node = node
+        self._terminal = terminal
+        self.agent = agent
+        self.stop_signal: signal.Signals | None = None
+        self.stopped = asyncio.Event()
+
+    async def wait(self, agent_run: Awaitable[None], host: ControllerHost, name: str, job: str) -> int:
+        """Wait for `Agent.run` to return, and return the launcher's exit code."""
+        agent = self.agent
+        assert agent is not None
+        log_line = self._terminal.log_line
+        try:
+            await agent_run
+        except ProtectionError as error:
+            if self.stop_signal is None:
+                log_line(f"{name} is leaving the job: {error}", "error")
+                return EXIT_TEMPFAIL if agent.joined else 1
+        finally:
+            await host.end(over=agent.ended is not None)
+        ended = agent.ended
+        if ended is None:
+            assert self.stop_signal is not None
+            where = ", and its ranks were migrated" if agent.draining.done else ""
+            log_line(f"{name} has left the job after {self.stop_signal.name}{where}")
+            return self._node.drained_exit_code if agent.draining.done else 128 + self.stop_signal
+        log_line(f"job {job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": "))
+        return ended.exit_code
+
+    def on_signal(self, number: signal.Signals) -> None:
+        """Drain this node or make it leave. The job continues."""
+        again = self.stop_signal is not None
+        self.stop_signal = number
+        self.stopped.set()
+        node = self._node
+        agent = self.agent
+        if again:
+            self._terminal.log_line(
+                f"{number.name} again: stopping this node's workers immediately", "warning"
+            )
+        elif (
+            agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
+        ):
+            grace_s = node.drain_grace_s or agent.draining.default_grace_s()
+            text = f"{number.name}: draining this node, which leaves the job within {grace_s:g} s"
+            self._terminal.log_line(f"{text} (repeat to force)", "warning")
+            agent.drain(number.name, grace_s)
+            return
+        else:
+            self._terminal.log_line(
+                f"{number.name}: this node is leaving the job (repeat to force)", "warning"
+            )
+        if self.agent is not None:
+            self.agent.leave(number.name, hard=again, forward=number)
 
 
 class _Node:
@@ -96,19 +157,17 @@ class _Node:
         self._endpoint = endpoint
         self._terminal = terminal
         self._working_dir = working_dir
-        self._agent: Agent | None = None
-        self._signal: signal.Signals | None = None
-        self._stopped = asyncio.Event()
+        self._exit = NodeExit(node, terminal)
         self._caught = {*STOP_SIGNALS, *node.signals, node.drain_signal}
 
     async def run(self, warnings: Sequence[str]) -> int:
         for warning in warnings:
             self._terminal.log_line(warning, "warning")
-        with handling_signals(self._caught, self._on_stop_signal):
+        with handling_signals(self._caught, self._exit.on_signal):
             info = await self._find_controller()
             if info is None:
-                assert self._signal is not None
-                return 128 + self._signal
+                assert self._exit.stop_signal is not None
+                return 128 + self._exit.stop_signal
             return await self._serve(info)
 
     async def _serve(self, info: ControllerInfo) -> int:
@@ -127,7 +186,7 @@ class _Node:
         host = ControllerHost(node.trust, log_line)
         host.adopt(run_dir, name)
         gpu_count.warn_of_shortage(node.slots, log_line)
-        self._agent = Agent(
+        self._exit.agent = Agent(
             agent_config(
                 node,
                 name,
@@ -139,32 +198,14 @@ class _Node:
                 control_address=control_address,
                 controller_named=self._endpoint.named,
                 working_dir=self._working_dir,
-                signal_grace_s=node.signal_grace_s,
                 console=self._show,
                 log_line=log_line,
                 host_controller=host.start,
             )
         )
-        if self._signal is not None:
-            return 128 + self._signal
-        try:
-            await self._agent.run()
-        except ProtectionError as error:
-            if self._signal is None:
-                log_line(f"{name} is leaving the job: {error}", "error")
-                return EXIT_TEMPFAIL if self._agent.joined else 1
-        finally:
-            await host.end(over=self._agent.ended is not None)
-        ended = self._agent.ended
-        if ended is None:
-            assert self._signal is not None
-            where = ", and its ranks were migrated" if self._agent.draining.done else ""
-            log_line(f"{name} has left the job after {self._signal.name}{where}")
-            return node.drained_exit_code if self._agent.draining.done else 128 + self._signal
-        log_line(
-            f"job {info.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": ")
-        )
-        return ended.exit_code
+        if self._exit.stop_signal is not None:
+            return 128 + self._exit.stop_signal
+        return await self._exit.wait(self._exit.agent.run(), host, name, info.job)
 
     async def _find_controller(self) -> ControllerInfo | None:
         """Wait for the controller. Return None if a signal arrives first.
@@ -176,7 +217,7 @@ class _Node:
         started_s = clock.running_s()
         next_log_s = started_s + 1.0
         first, moved = self._endpoint, moved_to(self._node.run_dir)
-        while self._signal is None:
+        while self._exit.stop_signal is None:
             try:
                 info = await asyncio.to_thread(probe_controller, self._endpoint, trust.token, trust.tls)
                 await asyncio.to_thread(check_agent_reachable, info, self._endpoint)
@@ -194,33 +235,8 @@ class _Node:
                     self._terminal.log_line(f"waiting for the controller at {self._endpoint}: {error}")
                     next_log_s = now_s + LOG_INTERVAL_S
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopped.wait(), RETRY_S)
+                await asyncio.wait_for(self._exit.stopped.wait(), RETRY_S)
         return None
 
     def _show(self, line: ConsoleLine) -> None:
         self._terminal.line(line.text, error=line.stream == "stderr")
-
-    # ---- signals ----------------------------------------------------------------------------------
-
-    def _on_stop_signal(self, number: signal.Signals) -> None:
-        again, self._signal = self._signal is not None, number
-        self._stopped.set()
-        node, agent = self._node, self._agent
-        if again:
-            self._terminal.log_line(
-                f"{number.name} again: stopping this node's workers immediately", "warning"
-            )
-        elif (
-            agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
-        ):
-            grace_s = node.drain_grace_s or agent.draining.default_grace_s()
-            text = f"{number.name}: draining this node, which leaves the job within {grace_s:g} s"
-            self._terminal.log_line(f"{text} (repeat to force)", "warning")
-            agent.drain(number.name, grace_s)
-            return
-        else:
-            self._terminal.log_line(
-                f"{number.name}: this node is leaving the job (repeat to force)", "warning"
-            )
-        if self._agent is not None:
-            self._agent.leave(number.name, hard=again, forward=number)

@@ -20,6 +20,9 @@ NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage
 
 # ---- worker and agent ----
 
+# How long ranks that complete no step are kept without a controller, or without an agent.
+ISOLATION_TIMEOUT_S = 600.0
+
 
 @message("Hello")
 class Hello:
@@ -44,12 +47,14 @@ class Welcome(WorkerSettings):
 
     Attributes:
         advertise: The address that this node's process groups bind to.
+        outlives_agent: Whether each completed step restarts the orphan timeout.
     """
 
     job: str
     world_size: int
     orphan_timeout_s: float
     advertise: str
+    outlives_agent: bool = False
 
 
 @message("Fenced")
@@ -291,7 +296,7 @@ class JobSpec(WorkerSettings):
     min_nodes: int = 0
     spares: int = 0
     launch: Literal["script", "module", "program"] = "script"
-    orphan_timeout_s: float = 600.0
+    orphan_timeout_s: float = ISOLATION_TIMEOUT_S
     fill_grace_s: float = 5.0
     tee: str = "0"
     redirects: str = "0"

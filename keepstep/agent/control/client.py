@@ -94,6 +94,7 @@ class ControllerConnection:
         self._backoff_s = FIRST_BACKOFF_S
         self._idle = asyncio.Event()
         self.lost_since_s: float | None = clock.running_s()
+        self.outage_limit_s: float | None = None
         self._last_sent_s = 0.0  # time of the last send
         self._last_pong_s = 0.0  # time of the controller's last pong
 
@@ -129,11 +130,27 @@ class ControllerConnection:
             await asyncio.wait_for(self._idle.wait(), timeout_s)
         return not len(self._outbox)
 
-    async def fail_after_outage(self, limit_s: float) -> None:
-        """Raise ProtectionError once the controller has been unreachable for `limit_s` seconds."""
-        while self.lost_since_s is None or clock.running_s() - self.lost_since_s <= limit_s:
+    async def fail_after_outage(self, idle_limit_s: float, completed_steps: Callable[[], int]) -> None:
+        """Raise ProtectionError after `idle_limit_s` seconds with neither a controller nor a completed step.
+
+        Ranks need a controller only to recover. If `outage_limit_s` is set, it applies instead, whatever they do.
+        """
+        steps = None
+        stepped_s = 0.0
+        while True:
             await asyncio.sleep(WATCH_INTERVAL_S)
-        raise ProtectionError(f"the controller was unreachable for {limit_s:g} s")
+            if self.lost_since_s is None:
+                continue
+            if (newest := completed_steps()) != steps:
+                steps = newest
+                stepped_s = clock.running_s()
+            if self.outage_limit_s is not None:
+                if self.outage_s() > self.outage_limit_s:
+                    raise ProtectionError(f"the controller was unreachable for {self.outage_limit_s:g} s")
+            elif min(self.outage_s(), clock.running_s() - stepped_s) > idle_limit_s:
+                raise ProtectionError(
+                    f"the controller was unreachable for {idle_limit_s:g} s, and no step completed on this node"
+                )
 
     def outage_s(self) -> float:
         """Return how long the controller has been unreachable, or 0 while connected."""

@@ -193,8 +193,7 @@ class RaftFollower:
             case ControllerMoved():
                 if self.latest_move is None or message.term > self.latest_move.term:
                     self.latest_move = message
-                    if not self._config.embedded:  # an embedded agent exits with the replaced controller
-                        self._moved(message.url)
+                    self._moved(message.url)
                     with contextlib.suppress(OSError):  # for the next agent on this node
                         _replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
                 return message

@@ -382,7 +382,7 @@ def controller_down_lines(status: Mapping[str, Any]) -> list[str]:
             f"{gone}. Its workers exited with it: restart the job from its latest checkpoint",
             "  to see the last output: keepstep logs",
         ]
-    limit = "for up to 10 minutes after it died (the nodes' --isolation-timeout)"
+    limit = "until no step has completed for 10 minutes (or the nodes' --isolation-timeout)"
     training = f"TRAINING CONTINUES without it, {limit}"
     if status.get("ranks_beside"):
         training = f"The ranks on its node exited with it, and THE OTHER RANKS WAIT for them, {limit}"

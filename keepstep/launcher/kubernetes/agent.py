@@ -9,6 +9,7 @@ from keepstep.config import parsers
 from keepstep.config.options import NodeOptions
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_TEMPFAIL
+from keepstep.platforms.kubernetes.manifests import PATIENCE
 
 MAX_NODE_NAME = 64  # Kubernetes allows 253
 
@@ -23,6 +24,11 @@ def in_pod(node: NodeOptions, machine: str) -> NodeOptions:
         digest = hashlib.sha256(machine.encode(errors="replace")).hexdigest()[:8]
         machine = f"{machine[: MAX_NODE_NAME - len(digest) - 1]}-{digest}"
     try:
-        return replace(node, name=parsers.node_name(machine), drained_exit_code=EXIT_TEMPFAIL)
+        return replace(
+            node,
+            name=parsers.node_name(machine),
+            drained_exit_code=EXIT_TEMPFAIL,
+            controller_timeout_s=parsers.duration(PATIENCE),
+        )
     except ValueError as error:
         raise UsageError(f"--kubernetes-node {error}") from None

@@ -271,7 +271,6 @@ def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
     defaults = {
         "KEEPSTEP_DRAIN_GRACE": f"{max(pods.grace_period_s - SHUTDOWN_S, pods.grace_period_s / 2):.1f}s",
         "KEEPSTEP_JOIN_TIMEOUT": PATIENCE,
-        "KEEPSTEP_ISOLATION_TIMEOUT": PATIENCE,
         "USER": "keepstep",  # torch needs a user name, and the image may have none for this UID
         SCHEDULER_VARIABLE: SchedulerVariables(strides=dict.fromkeys(_index_variables(pods), 1)).encode(),
     }

@@ -1,8 +1,8 @@
 """The worker's connection to its agent: an authenticated Unix socket and a listener thread.
 
 If the agent is lost, training continues while the client reconnects. It then resends the messages that the
-previous agent may not have forwarded. After the orphan timeout the process exits, so that no worker is left
-behind. The client does not otherwise interpret messages.
+previous agent may not have forwarded. After the orphan timeout without a completed step the process exits, so
+that no idle worker is left behind. The client does not otherwise interpret messages.
 """
 
 from __future__ import annotations
@@ -120,10 +120,12 @@ class AgentClient:
         identity: Identity,
         on_message: Callable[[Any], None],
         on_orphaned: Callable[[float], None],
+        completed_steps: Callable[[], int],
     ) -> None:
         self.identity = identity
         self._on_message = on_message
         self._on_orphaned = on_orphaned
+        self._completed_steps = completed_steps
         self._requests = itertools.count(1)
         self._pending_fetches: dict[int, Fetch] = {}
         self._replies: dict[int, Fetched] = {}
@@ -232,11 +234,10 @@ class AgentClient:
     def _listen(self) -> None:
         while True:
             self._receive_all()
-            lost_s = clock.running_s()
             self._set_connected(False)
             # Use the lost agent's timeout. A later agent may set a different one.
             limit_s = self.welcome.orphan_timeout_s
-            if not self._reconnect(lost_s + limit_s):
+            if not self._reconnect(limit_s):
                 self._on_orphaned(limit_s)
                 return
 
@@ -260,12 +261,17 @@ class AgentClient:
                 self._replies.setdefault(message.request, message)  # keep the first reply
                 self._changed.notify_all()
 
-    def _reconnect(self, deadline_s: float) -> bool:
-        """Reconnect and resend messages that may have been lost. Return False if the deadline passes first."""
+    def _reconnect(self, limit_s: float) -> bool:
+        """Reconnect and resend messages that may have been lost. Return False after the orphan timeout."""
+        deadline_s = clock.running_s() + limit_s
+        steps = self._completed_steps()
         backoff_s = FIRST_BACKOFF_S
         while (left_s := deadline_s - clock.running_s()) > 0:
             time.sleep(min(backoff_s, left_s))
             backoff_s = min(2 * backoff_s, LAST_BACKOFF_S)
+            if self.welcome.outlives_agent and (newest := self._completed_steps()) != steps:
+                steps = newest
+                deadline_s = clock.running_s() + limit_s
             try:
                 connection, first = self._connect()
             except (OSError, WireError):

@@ -159,7 +159,7 @@ class Session:
         )
 
     def _connect_to_agent(self) -> AgentClient:
-        return AgentClient(self.identity, self._on_message, self._orphaned)
+        return AgentClient(self.identity, self._on_message, self._orphaned, lambda: self.segment.step)
 
     def _make_groups(self) -> GroupStatus:
         return GroupStatus(self.world_size)

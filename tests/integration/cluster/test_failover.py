@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
+import time
 from pathlib import Path
 
 import psutil
 import pytest
 
+from keepstep.agent.control.client import PING_INTERVAL_S, PING_TIMEOUT_S
 from keepstep.agent.control.failover import read_followers
 from keepstep.client.job import status_of
 from keepstep.client.step_reports import compare
@@ -119,8 +121,7 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         job.end()
 
 
-def test_suspended_node_0_exits_when_resumed_after_failover(tmp_path: Path) -> None:
-    """Its agent must not join the new controller as a spare: it exits with the old controller."""
+def test_node_0_whose_rank_was_replaced_returns_as_a_spare_node(tmp_path: Path) -> None:
     permit(tmp_path, 6)
     job = Launchers(tmp_path, "abc", spares=1, options=FAST_FAILOVER)
     try:
@@ -136,16 +137,91 @@ def test_suspended_node_0_exits_when_resumed_after_failover(tmp_path: Path) -> N
         job.until(lambda: job.reached(19), "the recovery under another controller")
         for process in suspended:
             process.resume()
-        assert job.processes[0].wait(30) == 75, job.logs()
-        assert not workers_of(job.run_dir(0))
+        job.until(lambda: not any(worker.is_running() for worker in suspended[1:]), "the old rank to exit")
         run_dir = controller_dir(tmp_path)
-        assert run_dir is not None and "node0 has reconnected" not in console(run_dir)
+        assert run_dir is not None
+        job.until(lambda: "node0 has reconnected" in console(run_dir), "node 0 to rejoin")
         with LedgerReader(run_dir.ledger) as ledger:
             (closed,) = [entry.value() for entry in ledger.entries() if entry.kind == "incident_closed"]
         assert closed["total_s"] > 2, "the incident must include the stall"
         assert re.search("at step (9|10) ", closed["reason"]), (
             "the step must come from the survivors, not the ledger"
         )
+
+        # The launcher is now like any other node's, so a signal stops only its own node.
+        job.until(lambda: "join the next controller" in job.output(0), "the old controller to exit")
+        job.processes[0].send_signal(signal.SIGINT)
+        assert job.processes[0].wait(60) == 128 + signal.SIGINT, job.logs()
+        permit(tmp_path, 1000)
+        assert [job.processes[node].wait(90) for node in (1, 2)] == [0, 0], job.logs()
+    finally:
+        job.end()
+
+
+def test_two_superseded_controllers_cost_no_rank(references: Path, tmp_path: Path) -> None:
+    """The first shares its process with node 0's agent. Replacing the second takes that agent's vote."""
+    baseline = reference(references, DDP, 2)
+    permit(tmp_path, 6)
+    job = Launchers(tmp_path, "abc", spares=0, options=FAST_FAILOVER)
+
+    def pause_until_replaced(pid: int, successor: int) -> RunDirectory:
+        psutil.Process(pid).suspend()
+        job.until(lambda: controller_dir(tmp_path, successor), "another controller")
+        psutil.Process(pid).resume()
+        run_dir = controller_dir(tmp_path, successor)
+        assert run_dir is not None
+        job.until(lambda: len(status_of(run_dir)["deputies"]) == 2, "two followers")
+        job.until(lambda: "will take over the job" in console(run_dir), "their commit")
+        return run_dir
+
+    try:
+        for node in range(3):
+            job.start(node)
+        job.until(lambda: "node1 or node2 will take over the job" in job.output(0), "two followers")
+        job.until(lambda: job.reached(5), "step 5")
+        second = pause_until_replaced(job.processes[0].pid, successor=2)
+        address = second.address()
+        assert address is not None
+        assert f"keepstep status --join {address.url}" in keepstep("status", "--run", str(job.run_dir(0)))
+        permit(tmp_path, 20)
+        job.until(lambda: job.reached(19), "step 19")
+        third = pause_until_replaced(address.pid, successor=3)
+        job.until(lambda: second.address() is None, "the second controller to exit")
+        permit(tmp_path, 1000)
+        assert [process.wait(90) for process in job.processes.values()] == [0, 0, 0], job.logs()
+        compared = compare(baseline.reports, job.reports())
+        assert compared.identical, f"{compared.difference}\n{job.logs()}"
+        assert status_of(third)["incidents"] == 0, console(third)
+    finally:
+        job.end()
+
+
+def test_suspension_for_longer_than_the_isolation_timeout_ends_no_node(
+    references: Path, tmp_path: Path
+) -> None:
+    baseline = reference(references, DDP, 2)
+    permit(tmp_path, 6)
+    job = Launchers(tmp_path, "ab", spares=0, options=("--isolation-timeout", "15"))
+    try:
+        for node in range(2):
+            job.start(node)
+        job.until(lambda: job.reached(5), "step 5")
+        first, second = (
+            [psutil.Process(job.processes[node].pid), *workers_of(job.run_dir(node)).values()]
+            for node in range(2)
+        )
+        # Node 1 is stopped while it waits for the answer to a ping, and is resumed first.
+        for processes, duration_s in ((first, PING_INTERVAL_S + 1), (second, PING_TIMEOUT_S + 1)):
+            for process in processes:
+                process.suspend()
+            time.sleep(duration_s)
+        for processes in (second, first):
+            for process in reversed(processes):
+                process.resume()
+            time.sleep(1)
+        permit(tmp_path, 1000)
+        assert [job.processes[node].wait(90) for node in (1, 0)] == [0, 0], job.logs()
+        assert compare(baseline.reports, job.reports()).identical and not job.ledger("incident"), job.logs()
     finally:
         job.end()
 

@@ -292,6 +292,20 @@ def test_controller_is_superseded_by_a_higher_term(job: Job) -> None:
             job.write("note", {"n": 1})
             with pytest.raises(SupersededError):
                 await job.replicator.wait_for_commit()
+            assert job.replicator.has_stepped_down
+
+    run(work())
+
+
+def test_controller_without_a_majority_steps_down(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with job.running():
+            monkeypatch.setattr("keepstep.controller.failover.COMMIT_TIMEOUT_S", 0)
+            job.away = {"a", "b", "c"}
+            job.write("note", {"n": 1})
+            with pytest.raises(SupersededError, match="could not reach its followers"):
+                await job.replicator.wait_for_commit()
+            assert job.replicator.has_stepped_down
 
     run(work())
 

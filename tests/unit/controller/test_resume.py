@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep import clock
 from keepstep.controller import resume
 from keepstep.core.actions import Announce, Persist, StartWorker
 from keepstep.core.events import AgentJoined, Ticked, WorkerIdle
@@ -111,3 +112,12 @@ def test_resume_requires_the_token_and_the_job_file(run: RunDirectory) -> None:
 
 def test_job_file_is_private(run: RunDirectory) -> None:
     assert run.job_file.stat().st_mode & 0o777 == 0o600
+
+
+def test_clock_of_a_controller_that_was_paused_is_aligned_without_an_incident(run: RunDirectory) -> None:
+    with Ledger(run.ledger) as ledger:
+        ledger.append("note", {"about": "retry", "at_s": clock.running_s() - 86400})
+    resumed = resume.open_run(run, SPEC)
+    resumed.ledger.close()
+    (retried_s,) = resumed.machine(CONFIG).state.exception_retries.times_s
+    assert retried_s == pytest.approx(clock.running_s(), abs=3600)

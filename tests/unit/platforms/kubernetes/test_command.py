@@ -139,6 +139,7 @@ def test_agents_on_machines_with_long_names_get_distinct_names(tmp_path: Path) -
     environ = {"KEEPSTEP_JOB_TOKEN": "t" * 32}
     node, _ = resolve_agent_options({"join": "localhost"}, environ=environ, directory=tmp_path)
     assert in_pod(node, "gpu-7.internal").name == "gpu-7.internal"
+    assert in_pod(node, "gpu-7").controller_timeout_s == 1800
     assert in_pod(node, "a" * 80 + "1").name != in_pod(node, "a" * 80 + "2").name
 
 

@@ -4,9 +4,12 @@ timeout.
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import queue
 import socket
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +20,7 @@ from keepstep.errors import ProtectionError
 from keepstep.wire import codec
 from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
 from keepstep.wire.transport import framing
+from keepstep.worker.process import agent_client
 from keepstep.worker.process.agent_client import AgentClient, Identity
 
 WAIT_S = 20.0
@@ -74,13 +78,13 @@ class FakeAgent:
 class Worker:
     """An agent client and the messages it received."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, completed_steps: Callable[[], int] = lambda: 0) -> None:
         self.messages: queue.Queue[Any] = queue.Queue()
         self.orphaned: queue.Queue[float] = queue.Queue()
         identity = Identity(
             socket_path=str(path), token="t", job="j", worker=3, node="n", slot=0, segment_path="", run_dir=""
         )
-        self.link = AgentClient(identity, self.messages.put, self.orphaned.put)
+        self.link = AgentClient(identity, self.messages.put, self.orphaned.put, completed_steps)
         self.link.start()
 
 
@@ -152,6 +156,21 @@ def test_orphan_timeout_fires_without_agent(path: Path) -> None:
     worker = Worker(path)
     agent.die()
     assert worker.orphaned.get(timeout=WAIT_S) == 0.3
+
+
+@pytest.mark.parametrize("outlives_agent", [True, False])
+def test_steps_postpone_the_orphan_timeout_unless_the_agent_was_embedded(
+    path: Path, monkeypatch: pytest.MonkeyPatch, outlives_agent: bool
+) -> None:
+    monkeypatch.setattr(agent_client, "LAST_BACKOFF_S", 0.001)
+    monkeypatch.setattr(agent_client.clock, "running_s", itertools.count().__next__)
+    agent = FakeAgent(path, orphan_timeout_s=5)
+    agent.first = dataclasses.replace(agent.first, outlives_agent=outlives_agent)
+    steps = iter(range(20))
+    worker = Worker(path, lambda: next(steps, 20))
+    agent.die()
+    assert worker.orphaned.get(timeout=WAIT_S) == 5
+    assert (not list(steps)) == outlives_agent
 
 
 def test_rejected_reconnect_is_passed_to_session(path: Path) -> None:
