@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 from starlette.websockets import WebSocket
 
+from keepstep import clock
 from keepstep.controller.agents import connection as agent_connection
 from keepstep.controller.agents.admission import Admission
 from keepstep.controller.agents.batching import ReportBatcher
@@ -281,8 +282,8 @@ class Controller:
         if self._events.qsize() > 1 and not self.ended:
             await self._requests.submit(evt.Ticked(), self._put)
 
-    def report(self, event: PreemptionEvent | evt.NetworkRated) -> None:
-        """Queue the result of a preemption action, or of a window of the fleet monitor."""
+    def report(self, event: PreemptionEvent | evt.NetworkRated | evt.AgentDisconnected) -> None:
+        """Queue the result of a preemption action, of a window of the fleet monitor, or of a launcher's probe."""
         self._put(event)
 
     def lose_agent(self, node: str, reason: str, since_s: float | None = None) -> None:
@@ -391,7 +392,7 @@ class Controller:
             if self._consecutive % YIELD_AFTER == 0:
                 await asyncio.sleep(0)  # let the network tasks run
             return self._events.get_nowait()
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         deadline_s = self._machine.next_deadline_s(now_s)
         if deadline_s is None:
             return await self._events.get()
@@ -429,7 +430,7 @@ class Controller:
     def _apply(self, event: evt.Event) -> list[act.Action]:
         if isinstance(event, evt.AgentJoined) and event.node in self._links:
             self._links[event.node].muted = False
-        now_s = time.monotonic()
+        now_s = clock.running_s()
         was_stopping = self._machine.is_cut_short()
         actions = self._machine.step(event, now_s)
         is_stopped = self._machine.is_cut_short() and not was_stopping

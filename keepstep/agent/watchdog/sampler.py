@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from keepstep import clock
 from keepstep.agent.tasks import tick
 from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
 from keepstep.agent.workers import procfs
@@ -110,7 +111,7 @@ class Sampler:
     async def run(self) -> None:
         while True:
             await tick(POLL_INTERVAL_S)
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if self._pacer.is_due(now_s, self._reported_published):
                 self._report_progress()
                 if (timed := self._timings.report(self._workers.living(), now_s)) is not None:
@@ -148,7 +149,7 @@ class Sampler:
         for _ in range(math.ceil(limit_s / CHILD_POLL_INTERVAL_S) + 2):
             children_s = children_cpu_s({worker.pid for worker in workers})
             samples = [sample for worker in workers if (sample := sample_worker(worker, True, children_s))]
-            if suspicions := detector.step(samples, time.monotonic()):
+            if suspicions := detector.step(samples, clock.running_s()):
                 by_number = {worker.number: worker for worker in workers}
                 for suspicion in suspicions:
                     self._suspect(by_number[suspicion.worker], suspicion)

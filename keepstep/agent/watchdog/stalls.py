@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from keepstep import clock
 from keepstep.agent.diagnostics import stacks
 from keepstep.agent.peers.client import probe
 from keepstep.agent.rpc import RpcHandlers
@@ -132,7 +133,7 @@ def _sample_interpreters(workers: Collection[WorkerProcess]) -> dict[int, Interp
     children_s = children_cpu_s({worker.pid for worker in workers}) if workers else {}
     return {
         worker.number: InterpreterSample(
-            time_s=time.monotonic(),
+            time_s=clock.running_s(),
             heartbeat_ns=worker.segment.heartbeat_ns,
             state=stat.state,
             page_faults=stat.page_faults,
@@ -152,9 +153,9 @@ async def _reach_peers(params: Mapping[str, Any]) -> bytes:
 
 async def _dump(worker: WorkerProcess) -> str:
     """Request a worker's stacks. It is not signalled, because it may be healthy."""
-    before, deadline_s, dump = stacks.size(worker.stacks), time.monotonic() + STACKS_WAIT_S, ""
+    before, deadline_s, dump = stacks.size(worker.stacks), clock.running_s() + STACKS_WAIT_S, ""
     if stacks.ask(worker):
-        while not stacks.threads(dump) and time.monotonic() < deadline_s:  # the exception is written first
+        while not stacks.threads(dump) and clock.running_s() < deadline_s:  # the exception is written first
             dump = (await stacks.wait_for_dump(worker.stacks, before, deadline_s)).decode(errors="replace")
     return dump
 

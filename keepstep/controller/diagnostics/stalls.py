@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from keepstep import clock
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
 from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stacks, suspect_deadlock
 from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
@@ -104,7 +104,7 @@ class StallDetector:
     def on_event(self, event: Event) -> None:
         """Record progress by any rank."""
         if isinstance(event, Progressed) or (isinstance(event, NodeProgressed) and event.steps):
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             if self._task is None:
                 self._task = asyncio.create_task(self._watch(), name="stall-detector")
             else:
@@ -125,7 +125,7 @@ class StallDetector:
 
     def unusual_stall_s(self) -> float | None:
         """Return the time since the last step, unless the job has paused for about as long before, as to evaluate."""
-        stalled_s = time.monotonic() - self._progress_s
+        stalled_s = clock.running_s() - self._progress_s
         usual_s = min(EARLIER_PAUSE_FACTOR * self._longest_interval_s, self._hang_timeout_s)
         is_stalled = self._task is not None and stalled_s > max(
             LOG_AFTER_S, usual_s, self.stall_threshold_s()
@@ -153,7 +153,7 @@ class StallDetector:
 
     async def _ask_positions(self) -> _Positions | None:
         """Return None unless the job is stalled."""
-        if time.monotonic() - self._progress_s < self._shortest_stall_s():
+        if clock.running_s() - self._progress_s < self._shortest_stall_s():
             return None
         generation = self._snapshot().get("generation", 0)
         answers = await self._ask("positions")
@@ -182,7 +182,7 @@ class StallDetector:
         for wait in waits:
             fields.setdefault(wait["field"], {})[wait["worker"]] = wait["seconds"]
         longest_s = max((wait["seconds"] for wait in waits), default=0.0)
-        running_s = max(0.0, time.monotonic() - self._progress_s - longest_s)
+        running_s = max(0.0, clock.running_s() - self._progress_s - longest_s)
         return RanksStalled(generation=generation, running_s=running_s, **fields)
 
     async def _watch(self) -> None:
@@ -203,7 +203,7 @@ class StallDetector:
             if positions is not None:
                 await self._report_waits(positions)
             is_overdue = positions is not None and bool(positions.overdue)
-            self._overdue_since_s = min(self._overdue_since_s, time.monotonic()) if is_overdue else math.inf
+            self._overdue_since_s = min(self._overdue_since_s, clock.running_s()) if is_overdue else math.inf
             if positions is not None and is_overdue and self._timeouts_apply():
                 await self._decide_timeouts(positions)
             elif positions is not None:
@@ -234,7 +234,7 @@ class StallDetector:
             return self._is_undisturbed()
         if (stall := incident["evidence"].get(STALL)) is not None:
             # After the vote, a replacement repeats what preceded the stall, such as an evaluation.
-            has_caught_up = time.monotonic() - self._overdue_since_s >= stall["running_s"]
+            has_caught_up = clock.running_s() - self._overdue_since_s >= stall["running_s"]
             return incident["target"] is not None and has_caught_up
         return incident["cause"] == "complaint" and not (
             incident["victims"] or incident.get("restarted_in_place")
@@ -256,18 +256,18 @@ class StallDetector:
         if len(views) != job["world_size"]:
             return
         stalled_s = min(positions.stalled_s.values())
-        retry = await asyncio.to_thread(self._retries.decide, views, stalled_s, time.monotonic())
+        retry = await asyncio.to_thread(self._retries.decide, views, stalled_s, clock.running_s())
         if retry is None or not await self._can_reconnect(positions):
             return
         latest = await self._ask_positions()
         if latest is not None and latest.markers == positions.markers and self._can_retry(latest):
-            self._retries.note_retry(views, time.monotonic())
+            self._retries.note_retry(views, clock.running_s())
             self._fail(
                 FailureReported(
                     worker=retry.worker,
                     generation=job["generation"],
                     reason=retry.reason,
-                    first_evidence_s=time.monotonic() - stalled_s,
+                    first_evidence_s=clock.running_s() - stalled_s,
                 )
             )
 
@@ -365,7 +365,7 @@ class StallDetector:
         pause_s, due_s, logged = MIN_STALL_S, 0.0, False
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            now_s = time.monotonic()
+            now_s = clock.running_s()
             stalled_s = now_s - self._progress_s
             if stalled_s < self.stall_threshold_s():
                 pause_s, due_s, logged = MIN_STALL_S, 0.0, False
@@ -374,7 +374,7 @@ class StallDetector:
                 if text and stalled_s > LOG_AFTER_S and not logged:
                     logged = True
                     self._log_stall(stalled_s, text)
-                due_s = time.monotonic() + pause_s
+                due_s = clock.running_s() + pause_s
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
 
     def _log_stall(self, stalled_s: float, text: str) -> None:

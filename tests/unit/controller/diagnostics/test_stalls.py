@@ -308,7 +308,7 @@ def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> Non
 def test_a_pause_like_an_earlier_one_is_no_stall(monkeypatch, earlier_s, pause_s, is_stalled) -> None:
     monkeypatch.undo()
     clock = [0.0]
-    monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(stalls, "clock", SimpleNamespace(running_s=lambda: clock[0]))
 
     async def scenario() -> None:
         detector = StallDetector(ask_all=Nodes().ask_all, nodes=list, log_line=lambda *_: None)
