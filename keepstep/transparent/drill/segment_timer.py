@@ -59,7 +59,7 @@ class SegmentTimer:
         with contextlib.suppress(OSError):  # some kernels lack it
             self._scheduler_file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
         self._began: _Reading | None = None
-        self._ended = self._read()
+        self._ended: _Reading | None = None
         self._generation: int | None = None
         self._first_timed_step = 0
         self.is_typical = True
@@ -77,7 +77,8 @@ class SegmentTimer:
         """
         began = self._began
         ended = self._read()
-        step_s = max(0.0, ended.now_s - self._ended.now_s - stalled_s - _stopped_s(self._ended, ended))
+        previous = self._ended or began or ended
+        step_s = max(0.0, ended.now_s - previous.now_s - stalled_s - _stopped_s(previous, ended))
         self._ended = ended
         if step and self._generation != self._session.generation_number:
             self._first_timed_step = step + RECOVERY_STEPS
