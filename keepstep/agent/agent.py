@@ -153,6 +153,7 @@ class Agent:
             node=config.node,
             send=self._controller.send,
             suspect=self._suspect,
+            sampled=self._suspects.retract_resumed,
             config=config.vitals,
         )
         redact = self._diagnostics.redactor.clean_text

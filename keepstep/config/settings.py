@@ -229,7 +229,7 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.duration,
         metavar="DURATION",
-        default_text="10min",
+        unset="10min",
         description="How long a failed rank waits for a replacement worker before the job exits.",
         failover=True,
     ),
@@ -358,7 +358,7 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.duration,
         metavar="DURATION",
-        unset="10min",
+        unset="the process group's timeout, or 10min in model-aware mode",
         description="Replace a worker that is idle this long while other ranks wait for it, such as 90s "
         "or 30min; 0 disables this.",
         failover=True,

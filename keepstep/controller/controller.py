@@ -576,6 +576,6 @@ class Controller:
         overflowed = link.overflowed
         link.send(message)
         if link.overflowed and not overflowed:
-            self._internal_events.append(
-                evt.AgentLost(node=node, reason=f"the agent of {node} has stopped reading messages")
-            )
+            # Its ranks may be healthy. When it rejoins, it gets the current state in place of the lost messages.
+            log.warning("the agent of %s has stopped reading messages, and must reconnect", node)
+            link.drop()

@@ -258,6 +258,14 @@ class Release:
     abort: bool = True
 
 
+@message("InterruptStep")
+class InterruptStep:
+    """Make a rank treat its collectives as failed, so that it commits no step until the next generation."""
+
+    worker: int
+    reason: str
+
+
 @message("RefuseRetry")
 class RefuseRetry:
     """Answer `ExceptionRaised`: the worker's script ends as it would without Keepstep."""
@@ -413,6 +421,7 @@ Action = (
     Persist
     | StartWorker
     | StandBy
+    | InterruptStep
     | CheckSpare
     | StartDrill
     | KeepPerRank
@@ -450,6 +459,7 @@ Action = (
 
 # Actions that the agent only forwards to the worker.
 FOR_ONE_WORKER = (
+    InterruptStep,
     RefuseRetry,
     CheckSpare,
     StartDrill,

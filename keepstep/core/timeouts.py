@@ -6,6 +6,10 @@ import statistics
 from dataclasses import dataclass
 
 MAX_TIMEOUT_S = 86_400.0
+DEFAULT_SPARE_TIMEOUT_S = 600.0
+# PyTorch's default timeouts of process groups.
+GLOO_TIMEOUT_S = 1800.0
+NCCL_TIMEOUT_S = 600.0
 SLOW_COPY_BYTES_PER_S = 100e6  # gigabit Ethernet
 # All ranks dial the store at once, and its agent does their handshakes one at a time.
 HANDSHAKE_S_PER_RANK = 0.01

@@ -34,6 +34,7 @@ def live_status(
             row["activity"] = _activity(snapshot, row["worker"])
     spares = [_row(item, None, item.get("readiness") or "starting", over) for item in snapshot["spares"]]
     waiting = snapshot.get("waiting")
+    shown_wait = waiting or snapshot.get("awaited")
     return {
         "job": snapshot["job"],
         "mode": mode,
@@ -52,7 +53,8 @@ def live_status(
         "spares": _readiness(spares),
         "spares_wanted": snapshot.get("spares_wanted"),
         "slots_free": len(snapshot.get("free_slots") or ()),
-        "waiting_for": waiting["for"] if waiting else None,
+        "waiting_for": shown_wait["for"] if shown_wait else None,
+        "waiting_until_s": _unix_time_s(shown_wait["until_s"]) if shown_wait else None,
         "gives_up_s": _unix_time_s(waiting["until_s"]) if waiting else None,
         "moves": snapshot.get("moves", []),
         "fill": snapshot.get("fill", []),
@@ -217,6 +219,7 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         "spares_wanted": None,
         "slots_free": None,
         "waiting_for": None,
+        "waiting_until_s": None,
         "gives_up_s": None,
         "moves": [],
         "fill": [],

@@ -66,7 +66,7 @@ class Sampler:
     """Samples the workers until cancelled.
 
     `send` receives NodeProgressed when workers advance, at most once per interval. `suspect` receives each
-    suspicion once.
+    suspicion, and `sampled` all samples.
     """
 
     def __init__(
@@ -77,6 +77,7 @@ class Sampler:
         node: str,
         send: Callable[[NodeProgressed | HealthSeen], None],
         suspect: Callable[[WorkerProcess, Suspicion], None],
+        sampled: Callable[[Sequence[Sample]], None],
         config: HangConfig | None = None,
     ) -> None:
         self._pacer = ReportPacer()
@@ -85,6 +86,7 @@ class Sampler:
         self._announcements = announcements
         self._send = send
         self._suspect = suspect
+        self._sampled = sampled
         self._machine = HangDetector(config)
         self._reported: dict[int, int] = {}
         self._reported_published = -1
@@ -128,6 +130,7 @@ class Sampler:
             samples = [
                 s for w in watched if (s := sample_worker(w, w.number in waited, children_s)) is not None
             ]
+            self._sampled(samples)
             for suspicion in self._machine.step(samples, now_s):
                 worker = self._workers.get(suspicion.worker)
                 assert worker is not None
@@ -143,16 +146,14 @@ class Sampler:
         if config.hang_timeout_s == 0 or not workers:
             return False
         limit_s = config.doubt_s
-        detector = HangDetector(
-            replace(config, hang_timeout_s=limit_s, patience_s=limit_s, largest_gap_s=limit_s)
-        )
+        detector = HangDetector(replace(config, hang_timeout_s=limit_s, patience_s=limit_s))
         for _ in range(math.ceil(limit_s / CHILD_POLL_INTERVAL_S) + 2):
             children_s = children_cpu_s({worker.pid for worker in workers})
             samples = [sample for worker in workers if (sample := sample_worker(worker, True, children_s))]
             if suspicions := detector.step(samples, clock.running_s()):
                 by_number = {worker.number: worker for worker in workers}
                 for suspicion in suspicions:
-                    self._suspect(by_number[suspicion.worker], suspicion)
+                    self._suspect(by_number[suspicion.worker], replace(suspicion, group_timed_out=True))
                 return True
             await tick(CHILD_POLL_INTERVAL_S)
         return len(samples) < len(workers)  # one has exited

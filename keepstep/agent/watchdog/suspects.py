@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, WorkerDiagnostics
 from keepstep.agent.watchdog.sampler import sample_worker
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.actions import KillWorker
-from keepstep.core.detection.hangs import STOPPED, Suspicion, has_resumed
-from keepstep.core.events import WorkerSuspected
+from keepstep.core.detection.hangs import STOPPED, Sample, Suspicion, has_resumed
+from keepstep.core.events import WorkerContinued, WorkerSuspected
 
 # Other ranks are already blocked by a stopped worker, so its report does not wait for stacks.
 STOPPED_REPORT_S = 0.05
@@ -23,6 +24,12 @@ RESUME_GRACE_S = 0.25
 log = logging.getLogger(__name__)
 
 
+class _Report(NamedTuple):
+    worker: WorkerProcess
+    suspicion: Suspicion
+    event: WorkerSuspected
+
+
 class SuspectReporter:
     """Reports suspected workers. `published` returns the latest step that all ranks hold."""
 
@@ -30,18 +37,25 @@ class SuspectReporter:
         self,
         dumps: WorkerDiagnostics,
         published: Callable[[], int],
-        send: Callable[[WorkerSuspected], None],
+        send: Callable[[WorkerSuspected | WorkerContinued], None],
     ) -> None:
         self._dumps = dumps
         self._published = published
         self._send = send
         self._collecting: dict[int, asyncio.Task[None]] = {}
+        self._reported: dict[int, _Report] = {}
 
     async def report(self, worker: WorkerProcess, suspicion: Suspicion) -> None:
         """Send WorkerSuspected, immediately for a stopped worker and with stacks (up to 2 s) for a hung one.
 
-        Nothing is sent if the worker resumes in the meantime.
+        Nothing is sent if the worker resumes in the meantime. The controller may wait for hours, so a repeated
+        report reuses the diagnostics of the first.
         """
+        known = self._reported.get(worker.number)
+        if known is not None and known.suspicion.since_s == suspicion.since_s:
+            self._reported[worker.number] = known._replace(suspicion=suspicion)
+            self._send(replace(known.event, reason=suspicion.reason))
+            return
         worker.suspected_since_s = suspicion.since_s
         facts = {**suspicion.evidence, **self._dumps.basic_facts(worker, suspicion.reason)}
         collecting = asyncio.create_task(self._collect(worker, facts))
@@ -54,26 +68,45 @@ class SuspectReporter:
             return  # its exit has already been reported
         sample = sample_worker(worker, others_wait=True, children_s={})
         if sample is not None and has_resumed(suspicion, sample):
-            log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
-            collecting.cancel()
-            worker.suspected_since_s = None
-            self._dumps.retract(worker.number)
+            self._retract(worker, suspicion)
             return
-        self._send(
-            WorkerSuspected(
-                worker=worker.number,
-                reason=suspicion.reason,
-                published=self._published(),
-                evidence=dict(facts),
-                first_evidence_s=suspicion.since_s,
-            )
+        event = WorkerSuspected(
+            worker=worker.number,
+            reason=suspicion.reason,
+            published=self._published(),
+            evidence=dict(facts),
+            first_evidence_s=suspicion.since_s,
+            group_timed_out=suspicion.group_timed_out,
         )
+        self._reported[worker.number] = _Report(worker, suspicion, event)
+        self._send(event)
+
+    def retract_resumed(self, samples: Sequence[Sample]) -> None:
+        """Send WorkerContinued for each reported worker that these samples of all live workers show running."""
+        reported = self._reported
+        self._reported = {}
+        for sample in samples:
+            if (report := reported.get(sample.worker)) is None:
+                continue
+            if has_resumed(report.suspicion, sample):
+                self._retract(report.worker, report.suspicion)
+                self._send(WorkerContinued(worker=sample.worker))
+            else:
+                self._reported[sample.worker] = report
+
+    def _retract(self, worker: WorkerProcess, suspicion: Suspicion) -> None:
+        log.info("worker %s has resumed and is not replaced (%s)", worker.number, suspicion.reason)
+        if (collecting := self._collecting.pop(worker.number, None)) is not None:
+            collecting.cancel()
+        worker.suspected_since_s = None
+        self._dumps.retract(worker.number)
 
     async def kill(self, worker: WorkerProcess, action: KillWorker) -> None:
         """Kill a worker once its diagnostics are collected, waiting up to DEADLINE_S for them.
 
         The worker is already fenced, so this delay does not hold up recovery.
         """
+        self._reported.pop(worker.number, None)
         collecting = self._collecting.pop(worker.number, None)
         if collecting is not None:
             with contextlib.suppress(TimeoutError):

@@ -350,10 +350,13 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
 
 def waiting_line(status: Mapping[str, Any], now_s: float | None = None) -> str:
     """Describe what the job is waiting for, and when it times out. `now_s` is Unix time."""
-    until_s = status.get("gives_up_s")
-    left_s = None if until_s is None else until_s - (time.time() if now_s is None else now_s)
-    limit = "" if left_s is None else f"; in {span(left_s)} the job will exit with code 75"
-    return f"waiting for {status['waiting_for']}{limit}"
+    line = f"waiting for {status['waiting_for']}"
+    now_s = time.time() if now_s is None else now_s
+    if (exit_s := status.get("gives_up_s")) is not None:
+        return f"{line}; in {span(exit_s - now_s)} the job will exit with code 75"
+    if (until_s := status.get("waiting_until_s")) is not None:
+        return f"{line}, for at most another {span(max(0.0, until_s - now_s))}"
+    return line
 
 
 def controller_down_lines(status: Mapping[str, Any]) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 
 from keepstep import clock
 from keepstep.controller.agents.connection import AgentLink
-from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S, HeartbeatMonitor, heartbeat_s, progress_s
+from keepstep.core.detection.heartbeats import HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import Event
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import AgentWelcome, JobSpec
@@ -32,7 +32,7 @@ class Heartbeats:
         self._spec = spec
         self._put = put
         self._min_progress_s = 0.0  # lower bound of the agents' progress intervals
-        self._watch = HeartbeatMonitor(timeout_s, doubt_s=min(PROBE_TIMEOUT_S, timeout_s / 2))
+        self._watch = HeartbeatMonitor(timeout_s)
 
     def welcome(self, link: AgentLink) -> AgentWelcome:
         """Build the welcome for a joining agent, and slow down the other agents if the job has outgrown their

@@ -5,7 +5,7 @@ The agent still decides whether that rank hangs or is just slow (`keepstep.core.
 caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
 controller also decides what follows when a process group's timeout has passed, and retries a collective that lacks
 nobody (`keepstep.core.detection.retries`). The job's state machine acts on stalled GPUs and blocked interpreters
-(`keepstep.core.job.retries.stalls`). No requests are sent while training makes progress.
+(`keepstep.core.job.suspicions.stalls`). No requests are sent while training makes progress.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.retries import CollectiveRetryPolicy
 from keepstep.core.events import (
+    CollectiveStalled,
     Event,
-    FailureReported,
+    GroupTimedOut,
     NodeProgressed,
     Progressed,
+    RanksAwaited,
     RanksStalled,
     ScriptFailed,
 )
@@ -200,6 +202,8 @@ class StallDetector:
             is_due = positions == previous != examined and self._is_undisturbed()
             if positions is not None and is_due and not await self._check_deadlock(positions):
                 examined = positions
+            if previous is not None and (positions is None or positions.markers != previous.markers):
+                self._fail(RanksAwaited())
             if positions is not None:
                 await self._report_waits(positions)
             is_overdue = positions is not None and bool(positions.overdue)
@@ -249,7 +253,7 @@ class StallDetector:
         return _can_recover(job) and not is_switching
 
     async def _check_retry(self, positions: _Positions) -> None:
-        """Reconnect the ranks if a collective is stuck although all its members have entered it."""
+        """Report a collective that is stuck although all its members have entered it."""
         if not self._can_retry(positions):
             return
         job, views = self._snapshot(), await self._ask_views()
@@ -261,15 +265,17 @@ class StallDetector:
             return
         latest = await self._ask_positions()
         if latest is not None and latest.markers == positions.markers and self._can_retry(latest):
-            self._retries.note_retry(views, clock.running_s())
             self._fail(
-                FailureReported(
+                CollectiveStalled(
                     worker=retry.worker,
                     generation=job["generation"],
                     reason=retry.reason,
-                    first_evidence_s=clock.running_s() - stalled_s,
+                    stalled_s=stalled_s,
                 )
             )
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            if self._snapshot()["incidents"] > job["incidents"]:
+                self._retries.note_retry(views, clock.running_s())
 
     async def _can_reconnect(self, positions: _Positions) -> bool:
         """Return whether the nodes reach each other. Old connections may outlast an outage, but a recovery fails."""
@@ -331,6 +337,7 @@ class StallDetector:
         stacks, job = await self._ask_stacks(), self._snapshot()
         if any(stack.is_in_commit_point for stack in stacks.values()):
             return
+        self._fail(GroupTimedOut())
         absent = [rank for rank in finding.ranks if rank not in stacks or not stacks[rank].is_blocked]
         if finding.kind == "outsider" and absent and _can_recover(job):
             answers = await self._ask("suspect-inactive", {"ranks": absent}, OBSERVATION_TIMEOUT_S)
@@ -391,9 +398,13 @@ class StallDetector:
         none.
         """
         summaries = await self._ask("stands")
-        finding = await asyncio.to_thread(lambda: find_missing_rank(rank_views(list(summaries.values()))))
+        views = await asyncio.to_thread(rank_views, list(summaries.values()))
+        finding = await asyncio.to_thread(find_missing_rank, views)
         if finding.kind == "nobody":
             return ""
+        if finding.kind == "outsider":
+            waited_s = max(view.waited_s for view in views)
+            self._fail(RanksAwaited(text=name_ranks(finding.ranks), waited_s=waited_s))
         for node, summary in summaries.items():
             workers = [w["worker"] for w in summary.get("workers", ()) if w["rank"] in finding.ranks]
             if workers and finding.kind == "outsider":

@@ -16,6 +16,7 @@ from typing import Any
 
 STOPPED = "T"  # lowercase "t" is a debugger stop, which is not a failure
 BLOCKED_IN_KERNEL = "D"
+VIOLATION = "violation"  # key of a suspicion's evidence
 DEFAULT_HANG_TIMEOUT_S = 600.0
 # Scripts download, evaluate and save in these phases, so a short hang timeout does not apply.
 SLOW_PHASES = frozenset({"SETUP", "ASIDE"})
@@ -30,11 +31,10 @@ class HangConfig:
     """Thresholds of hang detection. Raises ValueError for an invalid value.
 
     Attributes:
-        stopped_s: How long a worker may stay in state T.
+        stopped_s: How long a worker may stay in state T before it is reported.
         hang_timeout_s: How long it may be inactive while others wait. 0 disables the limit. None uses the
             larger of `floor_s` and `pace_factor` times the longest recent step.
         patience_s: The minimum limit in `SLOW_PHASES` and during uninterruptible I/O.
-        largest_gap_s: A longer gap between samples counts as unobserved time and resets detection.
         repeat_s: Interval for repeating a suspicion, which a crashed controller may have lost.
         doubt_s: Inactivity after which child processes, such as a compiler, are also sampled.
         min_child_share: Share of one core that the children must use together to count as progress. It is
@@ -46,7 +46,6 @@ class HangConfig:
     floor_s: float = DEFAULT_HANG_TIMEOUT_S
     pace_factor: float = 20.0
     patience_s: float = DEFAULT_HANG_TIMEOUT_S
-    largest_gap_s: float = 2.0
     repeat_s: float = 5.0
     min_cpu_s: float = 0.02
     min_cpu_share: float = 0.02
@@ -94,13 +93,14 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspicion:
-    """A worker that should be declared lost. `since_s` is the first evidence, on the caller's clock."""
+    """A worker to report. `since_s` is the first evidence, on the caller's clock."""
 
     worker: int
     reason: str
     since_s: float
     evidence: Mapping[str, Any] = field(default_factory=dict)
     sample: Sample | None = None  # progress since this sample refutes the suspicion; None: irrefutable
+    group_timed_out: bool = False  # see `WorkerSuspected`
 
 
 @dataclass(slots=True)
@@ -125,14 +125,9 @@ class HangDetector:
         self.config = config or HangConfig()
         self._watches: dict[int, _WorkerTracker] = {}
         self._step_times_s: deque[float] = deque(maxlen=self.config.kept_steps)
-        self._last_s: float | None = None
 
     def step(self, samples: Sequence[Sample], now_s: float) -> list[Suspicion]:
         """Check every live worker and return the suspicions to report. `now_s` must not decrease."""
-        if self._last_s is not None and now_s - self._last_s > self.config.largest_gap_s:
-            # The agent or the machine was paused, so inactivity in that time proves nothing.
-            self._watches.clear()
-        self._last_s = now_s
         self._watches = {s.worker: self._watches[s.worker] for s in samples if s.worker in self._watches}
         found = []
         for sample in samples:
@@ -181,6 +176,7 @@ class HangDetector:
             return None
         if watch.stopped_since_s is None:
             watch.stopped_since_s = now_s
+            watch.reported_s = None
         stopped_s = now_s - watch.stopped_since_s
         if stopped_s < self.config.stopped_s:
             return None
@@ -257,7 +253,7 @@ def _protocol_violation(sample: Sample, now_s: float) -> Suspicion | None:
         worker=sample.worker,
         reason=f"protocol violation in its shared-memory segment: {sample.violation}",
         since_s=now_s,
-        evidence=_evidence(sample, 0.0),
+        evidence={**_evidence(sample, 0.0), VIOLATION: sample.violation},
     )
 
 

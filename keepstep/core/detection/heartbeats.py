@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
+from keepstep.core.events import HeartbeatMissed, HeartbeatResumed
 
 # Each agent sends four heartbeats per second, or fewer if that would exceed the total rate.
 MIN_HEARTBEAT_S = 0.25
@@ -21,8 +21,6 @@ MAX_PROGRESS_PER_S = 200
 HEARTBEATS_MISSED = 4
 DEFAULT_TIMEOUT_S = 1.0
 REPEAT_S = 1.0
-# Probe timeout. Probing starts this long before the heartbeat timeout, so the results are ready when it
-# expires.
 PROBE_TIMEOUT_S = 0.3
 
 
@@ -53,20 +51,17 @@ def progress_s(agents: int) -> float:
 
 
 class HeartbeatMonitor:
-    """Reports agents whose heartbeats are late, missing (repeated every second) or resumed.
+    """Reports agents whose heartbeats are missing (repeated every second) or resumed.
 
     Args:
         timeout_s: The heartbeat timeout. At least four heartbeat intervals are always allowed.
-        doubt_s: How long before the timeout to report `HeartbeatLate`; 0 disables it.
     """
 
-    def __init__(self, timeout_s: float = DEFAULT_TIMEOUT_S, doubt_s: float = 0.0) -> None:
+    def __init__(self, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
         if not 0 < timeout_s < float("inf"):
             raise ValueError(f"heartbeat_timeout_s must be a finite number above 0, not {timeout_s}")
         self._timeout_s = timeout_s
-        self._doubt_s = doubt_s
         self._silent: dict[str, _Outage] = {}
-        self._late: dict[str, float] = {}  # node -> its last message when reported late
         self._due_s = 0.0  # no agent can time out earlier
 
     def pause_s(self, now_s: float) -> float:
@@ -75,14 +70,13 @@ class HeartbeatMonitor:
 
     def step(
         self, connected_nodes: Mapping[str, HeartbeatSource], now_s: float
-    ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
+    ) -> list[HeartbeatMissed | HeartbeatResumed]:
         """Check all connected agents and forget disconnected ones. `now_s` must not decrease."""
         self._silent = {node: silence for node, silence in self._silent.items() if node in connected_nodes}
-        found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
+        found: list[HeartbeatMissed | HeartbeatResumed] = []
         # There may be thousands of agents, nearly all healthy, so filter them in one pass.
         deadlines = {
-            node: agent.last_seen_s + self._limit_s(agent) - self._doubt_s
-            for node, agent in connected_nodes.items()
+            node: agent.last_seen_s + self._limit_s(agent) for node, agent in connected_nodes.items()
         }
         quiet = [node for node, until_s in deadlines.items() if until_s <= now_s]
         for node in dict.fromkeys([*quiet, *self._silent]):
@@ -95,19 +89,9 @@ class HeartbeatMonitor:
             if silent_s > self._limit_s(agent) and (known is None or now_s - known.reported_s >= REPEAT_S):
                 self._silent[node] = _Outage(last_s=agent.last_seen_s, reported_s=now_s)
                 found.append(HeartbeatMissed(node=node, silent_s=silent_s))
-            elif self._is_newly_late(node, agent, silent_s):
-                self._late[node] = agent.last_seen_s
-                found.append(HeartbeatLate(node=node))
         # An agent that connects later cannot time out before a full timeout from now.
-        self._due_s = (
-            now_s if self._silent else min((now_s + self._timeout_s - self._doubt_s, *deadlines.values()))
-        )
+        self._due_s = now_s if self._silent else min((now_s + self._timeout_s, *deadlines.values()))
         return found
-
-    def _is_newly_late(self, node: str, agent: HeartbeatSource, silent_s: float) -> bool:
-        """Return whether to report `HeartbeatLate`, which happens at most once per outage."""
-        known = node in self._silent or self._late.get(node) == agent.last_seen_s
-        return self._doubt_s > 0 and not known and silent_s > self._limit_s(agent) - self._doubt_s
 
     def _limit_s(self, agent: HeartbeatSource) -> float:
         return max(self._timeout_s, HEARTBEATS_MISSED * agent.heartbeat_s)

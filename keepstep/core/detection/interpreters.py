@@ -13,7 +13,6 @@ from keepstep.core.detection.hangs import HangConfig
 
 MIN_PAGE_FAULTS = 16  # few, because one may bring a huge page
 MIN_CHILDREN_SHARE = 0.05  # of one core
-LARGEST_GAP_S = 30.0  # after a longer one, the machine may have been paused
 _RUNNING_OR_ASLEEP = ("R", "S")
 
 
@@ -59,8 +58,7 @@ def _idle_s(before: InterpreterSample, after: InterpreterSample) -> float:
 
 def _stayed_blocked(before: InterpreterSample, after: InterpreterSample) -> bool:
     return (
-        after.time_s - before.time_s <= LARGEST_GAP_S
-        and after.heartbeat_ns == before.heartbeat_ns
+        after.heartbeat_ns == before.heartbeat_ns
         and after.state in _RUNNING_OR_ASLEEP
         and after.page_faults - before.page_faults < MIN_PAGE_FAULTS
         and after.io_bytes - before.io_bytes < HangConfig().min_io_bytes

@@ -56,13 +56,6 @@ class AgentLost(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatLate(Event):
-    """A connected agent's heartbeat is about to time out, so other nodes should start probing it."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatMissed(Event):
     """A connected agent has sent nothing for `silent_s` seconds, longer than its heartbeat timeout."""
 

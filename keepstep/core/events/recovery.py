@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.message import AgentEvent, Event, GenerationEvent, message
+from keepstep.core.message import AgentEvent, Event, GenerationEvent, ResentEvent, message
 
 # ---- worker failures ------------------------------------------------------------------------------
 
@@ -37,13 +37,33 @@ class WorkerExited(AgentEvent):
 
 @message("WorkerSuspected")
 class WorkerSuspected(AgentEvent):
-    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
+    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics.
+
+    With `group_timed_out`, the ranks that wait for it have reached their process group's timeout.
+    """
 
     worker: int
     reason: str
     published: int = 0
     evidence: Mapping[str, Any] = field(default_factory=dict)
     first_evidence_s: float | None = None
+    group_timed_out: bool = False
+
+
+@message("WorkerContinued")
+class WorkerContinued(AgentEvent):
+    """A worker that was suspected runs again."""
+
+    worker: int
+
+
+@message("ScriptTimeoutsChanged")
+class ScriptTimeoutsChanged(ResentEvent):
+    """A rank's longest process group timeout, and how long its NCCL retransmits (0 without NCCL)."""
+
+    worker: int
+    timeout_s: float
+    nccl_retries_s: float = 0.0
 
 
 @message("Complained")
@@ -130,6 +150,29 @@ class NodeResumed(AgentEvent):
     node: str
     generation: int
     steps: Mapping[int, int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RanksAwaited(Event):
+    """Some ranks have waited for others for `waited_s`. `text` names the latter, and is None once the wait is over."""
+
+    text: str | None = None
+    waited_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class GroupTimedOut(Event):
+    """A rank has waited for longer than its process group's timeout."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CollectiveStalled(Event):
+    """All members have entered a collective that does not advance, and could repeat it. `worker` is one of them."""
+
+    worker: int
+    generation: int
+    reason: str
+    stalled_s: float
 
 
 @message("RanksStalled")

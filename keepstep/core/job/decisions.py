@@ -13,7 +13,7 @@ from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_d
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
-from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
+from keepstep.core.job.failures.node_failure import may_explain_report
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.fallback import has_progress, train_unprotected
 from keepstep.core.job.launch.sizes import smaller_size
@@ -112,6 +112,8 @@ def _advance(state: JobState, now_s: float) -> None:
             advance_startup(state, now_s)
     elif state.checkpoints.last is not None:
         pass  # nothing is recovered or started during the job's last save
+    elif state.suspicions.has_interrupted:
+        pass  # a new generation would let the ranks train again before the suspects are judged
     elif state.config.observe and phase is JobPhase.RUNNING:
         if state.recovery.failure_report is not None or state.gone():
             observe(state, now_s, held=may_explain_report(state, now_s))
@@ -147,7 +149,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         ]
     elif phase is JobPhase.FINISHING or all_exited_cleanly(state):
         deadlines = [state.finish.status_until_s, state.finish.release_at_s]
-    elif state.checkpoints.last is not None:
+    elif state.checkpoints.last is not None or state.suspicions.has_interrupted:
         deadlines = []
     elif state.config.observe and phase is JobPhase.RUNNING:
         deadlines = [state.recovery.gather_until_s]
@@ -176,15 +178,10 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         deadlines = [None if may_explain_report(state, now_s) else state.recovery.failure_report.until_s]
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
-    deadlines += watch_deadlines(state, now_s) if state.node_health.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
-    due = [
-        mark
-        for mark in (*deadlines, state.node_health.absent_until_s, broadcast_due_s(state))
-        if mark is not None
-    ]
+    due = [mark for mark in (*deadlines, state.suspicions.due_s, broadcast_due_s(state)) if mark is not None]
     return max(now_s, min(due)) if due else None
 
 

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from keepstep.core.actions import Action, Persist, ReturnMachine
-from keepstep.core.detection.hangs import BLOCKED_IN_KERNEL, STOPPED
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
@@ -21,6 +20,7 @@ from keepstep.core.events import (
     BackupRegained,
     CensusTaken,
     CheckpointEvent,
+    CollectiveStalled,
     DrillFinished,
     DrillStallCharged,
     Event,
@@ -28,7 +28,7 @@ from keepstep.core.events import (
     ExclusionsChanged,
     FailureReported,
     FingerprintTaken,
-    HeartbeatLate,
+    GroupTimedOut,
     HeartbeatMissed,
     HeartbeatResumed,
     InputsCompared,
@@ -51,6 +51,7 @@ from keepstep.core.events import (
     PriorUpdatesCounted,
     ProbeAnswered,
     Progressed,
+    RanksAwaited,
     RanksStalled,
     ReachabilityChanged,
     RecoveryPlanned,
@@ -59,6 +60,7 @@ from keepstep.core.events import (
     Resumed,
     ScriptEnded,
     ScriptFailed,
+    ScriptTimeoutsChanged,
     SelfCheckFailed,
     SelfCheckPassed,
     SignalSeen,
@@ -70,6 +72,7 @@ from keepstep.core.events import (
     StorageFailed,
     Ticked,
     UsageRejected,
+    WorkerContinued,
     WorkerExited,
     WorkerFinished,
     WorkerIdle,
@@ -83,23 +86,20 @@ from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
 from keepstep.core.job.decisions import advance, next_deadline_s
 from keepstep.core.job.divergence import handle_replica_event
 from keepstep.core.job.ending.shutdown import begin_finish, script_ended, script_failed, usage_rejected
-from keepstep.core.job.failures.agents import agent_joined, expire_absent_nodes, node_lost
+from keepstep.core.job.failures.agents import agent_joined, node_lost
 from keepstep.core.job.failures.node_failure import (
     agent_disconnected,
-    heartbeat_late,
     heartbeat_missed,
     heartbeat_resumed,
     probe_answered,
-    watch_nodes,
 )
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
 from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
-from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
+from keepstep.core.job.failures.worker_loss import process_lost
 from keepstep.core.job.launch.fallback import protection_unavailable
 from keepstep.core.job.launch.sizes import prior_updates_counted
 from keepstep.core.job.ledger_replay import rebuild
 from keepstep.core.job.modes import mode_chosen
-from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
     advance_published,
     failure_reported,
@@ -126,11 +126,10 @@ from keepstep.core.job.protection.verification import (
     long_segments_timed,
 )
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
-from keepstep.core.job.restarts_in_place import awaits_replacement, restore_failed
+from keepstep.core.job.restarts_in_place import restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.nan import step_rejected
-from keepstep.core.job.retries.stalls import ranks_stalled
 from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
 from keepstep.core.job.scheduling.exclusions import exclusions_changed
@@ -147,6 +146,11 @@ from keepstep.core.job.scheduling.spare_checks import (
     state_size_learned,
 )
 from keepstep.core.job.status import snapshot
+from keepstep.core.job.suspicions.costs import script_timeouts_changed
+from keepstep.core.job.suspicions.records import refute_if_returned
+from keepstep.core.job.suspicions.silence import judge_suspects
+from keepstep.core.job.suspicions.stalls import collective_stalled, ranks_stalled
+from keepstep.core.job.suspicions.workers import ranks_awaited, worker_suspected, workers_continued
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
@@ -187,8 +191,7 @@ class JobMachine:
             exclusions_changed(state, event, now_s)
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
-            expire_absent_nodes(state, now_s)
-            watch_nodes(state, now_s)
+            judge_suspects(state, now_s)
             evaluate_deferred_signals(state, now_s)
             advance_preemptions(state, now_s)
             advance(state, now_s)
@@ -204,13 +207,13 @@ class JobMachine:
             case AgentJoined():
                 for number in event.finished:
                     self._worker_finished(WorkerFinished(worker=number, step=0), now_s)
+                workers_continued(state, event.workers)
+                refute_if_returned(state, event, now_s)
                 agent_joined(state, event, now_s)
             case AgentLost():
                 node_lost(state, event.node, event.reason, now_s, event.first_evidence_s)
             case AgentDisconnected():
                 agent_disconnected(state, event, now_s)
-            case HeartbeatLate():
-                heartbeat_late(state, event, now_s)
             case HeartbeatMissed():
                 heartbeat_missed(state, event, now_s)
             case HeartbeatResumed():
@@ -229,7 +232,9 @@ class JobMachine:
             case WorkerExited():
                 self._worker_exited(event, now_s)
             case WorkerSuspected():
-                self._worker_suspected(event, now_s)
+                worker_suspected(state, event, now_s)
+            case WorkerContinued():
+                workers_continued(state, (event.worker,))
             case RanksStalled():
                 ranks_stalled(state, event, now_s)
             case FailureReported():
@@ -335,6 +340,14 @@ class JobMachine:
                 state.ledger_lost = event.missing > 0
             case StopRequested():
                 stop_requested(state, event, now_s)
+            case ScriptTimeoutsChanged():
+                script_timeouts_changed(state, event)
+            case RanksAwaited():
+                ranks_awaited(state, event, now_s)
+            case GroupTimedOut():
+                state.suspicions.group_timed_out(now_s)
+            case CollectiveStalled():
+                collective_stalled(state, event, now_s)
             case Ticked():
                 pass
 
@@ -435,47 +448,6 @@ class JobMachine:
         text, evidence_s = describe_status(event.status, event.oom_killed), event.first_evidence_s
         process_lost(state, worker, event.status, text, now_s, "death", evidence_s, gone=event.gone)
 
-    def _worker_suspected(self, event: WorkerSuspected, now_s: float) -> None:
-        state = self.state
-        worker = state.members.workers.get(event.worker)
-        if worker is None or not worker.active or state.phase.is_exiting:
-            return
-        if state.lifecycle.finishing:
-            # It may only be waiting for ranks that have exited. Release it first, and kill it if it is
-            # reported again.
-            if worker.released:
-                state.kill(event.worker, event.reason)
-            else:
-                state.release((event.worker,))
-            return
-        advance_published(state, event.worker, event.published)
-        if state.is_member(event.worker) and (
-            _is_expected_stall(state, event, now_s) or waits_for_last_copy(state, event, now_s)
-        ):
-            return
-        if state.config.observe:
-            observe_suspect(state, worker, event, now_s)
-            return
-        if state.is_member(event.worker):
-            member_lost(
-                state,
-                worker,
-                "suspicion",
-                f"is considered failed: {event.reason}",
-                now_s,
-                event.first_evidence_s,
-                None if event.evidence.get("state") in (STOPPED, BLOCKED_IN_KERNEL) else "hang",
-            )
-            if state.incident is not None:
-                state.incident.evidence[str(event.worker)] = dict(event.evidence)
-        else:
-            name = state.name(event.worker)
-            state.log(
-                f"{name} is considered failed: {event.reason}; replacing it, no rank is affected", "warning"
-            )
-        if state.phase is not JobPhase.OVER:
-            state.kill(event.worker, event.reason)
-
     # ---- shutdown --------------------------------------------------------------------------------
 
     def _worker_finished(self, event: WorkerFinished, now_s: float) -> None:
@@ -494,18 +466,3 @@ class JobMachine:
                 f"cannot write the ledger ({event.reason}): training continues, and entries wait in memory",
                 "error",
             )
-
-
-def _is_expected_stall(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
-    """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start or warm up.
-
-    Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is
-    really hung, its agent reports it again in the next generation.
-    """
-    last = state.checkpoints.last
-    waits = (
-        (bool(state.waiting or last) and bool(state.gone()))
-        or (last is not None and last.emergency_save is not None)
-        or awaits_replacement(state, event.worker, now_s)
-    )
-    return waits and event.evidence.get("state") != STOPPED

@@ -45,6 +45,7 @@ def failure_reported(state: JobState, event: FailureReported, now_s: float) -> N
     if worker is None or not state.is_member(event.worker) or state.newest is None:
         return
     worker.step = max(worker.step, event.step)
+    state.suspicions.interrupt_answered(worker.node)
     if state.lifecycle.finishing:
         state.release((event.worker,))
         return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -41,6 +42,20 @@ def _waiting(state: JobState) -> dict[str, Any] | None:
     if waiting is None:
         return None
     return {"for": waiting.what, "since_s": waiting.since_s, "until_s": waiting.until_s}
+
+
+def _awaited(state: JobState) -> dict[str, Any] | None:
+    """Describe the wait for live ranks. It may be part of a healthy job, so it does not change the job's phase."""
+    suspicions = state.suspicions
+    is_current = suspicions.running_at_step == state.progress.published and state.incident is None
+    wait = suspicions.silent or (suspicions.running if is_current else None)
+    if wait is None or state.lifecycle.over is not None:
+        return None
+    return {
+        "for": wait.text,
+        "since_s": wait.since_s,
+        "until_s": None if wait.until_s == math.inf else wait.until_s,
+    }
 
 
 def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
@@ -84,6 +99,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "spares_wanted": state.config.spares,
         "restarts": state.restarts.total,
         "waiting": _waiting(state),
+        "awaited": _awaited(state),
         "moves": [move.body() for _, move in sorted(state.moves.by_rank.items())],
         "fill": [job.body() for job in state.fill.jobs.values()],
         "draining": dict(state.moves.draining),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from keepstep.core.events import ExceptionRaised, StepRejected
 
@@ -34,9 +35,14 @@ class NanReports:
     by_rank: dict[int, StepRejected] = field(default_factory=dict)
 
 
+class RecoveredStall(NamedTuple):
+    incident: int
+    waited_s: float
+
+
 @dataclass(slots=True, kw_only=True)
 class StallHistory:
-    """The state of `keepstep.core.job.retries.stalls`.
+    """The state of `keepstep.core.job.suspicions.stalls`.
 
     Attributes:
         watched_s: By worker, the length of a stall that would lead to a recovery if it went on.
@@ -45,6 +51,8 @@ class StallHistory:
         longest_harmless_s: The longest watched stall that has ended by itself.
         recovered_step: The step at which a stall has last led to a recovery.
         awaited: The blocked workers with a shard's last copy, once that has been logged.
+        blocked: The workers that held the GIL in the last sample, which was taken at `blocked_at_step`.
+        recovered: The incident of the last stalled GPU, and how long that stall had lasted.
     """
 
     watched_s: dict[int, float] = field(default_factory=dict)
@@ -53,6 +61,12 @@ class StallHistory:
     longest_harmless_s: float = 0.0
     recovered_step: int | None = None
     awaited: set[int] = field(default_factory=set)
+    blocked: frozenset[int] = frozenset()
+    blocked_at_step: int = 0
+    recovered: RecoveredStall | None = None
+
+    def holding_gil(self, published: int) -> frozenset[int]:
+        return self.blocked if published == self.blocked_at_step else frozenset()
 
 
 @dataclass(slots=True, kw_only=True)

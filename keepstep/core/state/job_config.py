@@ -8,6 +8,7 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.origin import ADD_NODE_ADVICE, JobOrigin
 from keepstep.core.policy.rules import Policy
+from keepstep.core.timeouts import DEFAULT_SPARE_TIMEOUT_S
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 
 
@@ -30,6 +31,7 @@ class JobConfig:
         drill_interval_s: Interval between drills in transparent mode; 0 turns them off.
         setup_timeout_s: How long a script may take to reach its first steps, in a rank, a replacement or a drill.
         spare_timeout_s: How long a vacant rank waits for a worker before the job exits with code 75.
+        spare_timeout_is_set: The user has chosen it, so it also limits the wait for a shard's last copy.
         report_grace_s: How long to wait for a worker death that would explain a failure report.
         gather_s: How long to collect deaths into one generation.
         refill_delay_s: Delay between resuming training and starting new spares.
@@ -55,6 +57,7 @@ class JobConfig:
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
         stall_timeout_s: How long a GPU or a survivor's interpreter may stand still; None scales with the step time.
+        collective_timeout_s: The user's limit for a collective that lacks nobody.
         hang_timeout_s: As in `HangConfig`.
         can_preempt: Machines can be preempted from a scheduler.
         nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.
@@ -80,7 +83,8 @@ class JobConfig:
     is_test: bool = False
     drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s
     setup_timeout_s: float = 3600.0
-    spare_timeout_s: float = 600.0
+    spare_timeout_s: float = DEFAULT_SPARE_TIMEOUT_S
+    spare_timeout_is_set: bool = False
     report_grace_s: float = 0.15
     gather_s: float = 0.01
     refill_delay_s: float = 0.5
@@ -113,6 +117,7 @@ class JobConfig:
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
     stall_timeout_s: float | None = None
+    collective_timeout_s: float | None = None
     hang_timeout_s: float | None = None
     can_preempt: bool = False
     nodes_are_replaced: bool = False

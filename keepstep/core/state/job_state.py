@@ -40,7 +40,7 @@ from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.exclusions import Exclusions, machine_of
-from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, Incident, Victim
+from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, RESIZE, SUSPICION, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
@@ -54,6 +54,7 @@ from keepstep.core.state.protection import ProtectionState
 from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
 from keepstep.core.state.resizing import ResizeState
 from keepstep.core.state.spares import SparePool
+from keepstep.core.state.suspicions import Suspicions
 from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_UNPROTECTED
@@ -165,6 +166,7 @@ class JobState:
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
     nan_reports: NanReports = field(default_factory=NanReports)
     stalls: StallHistory = field(default_factory=StallHistory)
+    suspicions: Suspicions = field(default_factory=Suspicions)
     outage: StorageOutage | None = None
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
     waiting: Waiting | None = None
@@ -251,6 +253,16 @@ class JobState:
         return self.verification.why_unverified(
             self.config.world_size, drills_on=self.config.drill_interval_s > 0
         )
+
+    def has_proven_failure(self) -> bool:
+        """Return whether an exit or an error is being handled. Those that follow a mere suspicion prove nothing."""
+        pending = self.suspicions.pending
+        if pending is not None and pending.has_interrupted:
+            return pending.follows_failure
+        if self.incident is not None and SUSPICION in self.incident.evidence:
+            return False
+        is_unplanned = self.incident is not None and self.incident.cause not in ("migration", RESIZE)
+        return is_unplanned or self.recovery.failure_report is not None
 
     def is_member(self, worker: int) -> bool:
         """Return whether the worker belongs to the generation in effect."""

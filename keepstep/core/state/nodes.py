@@ -47,7 +47,11 @@ class NodeState:
     Attributes:
         since_s: When it left CONNECTED, or UNDATED if that was before this controller started.
         published_then: The published steps at that time.
-        progress_s: When published steps last showed that its ranks are still training.
+        progress_s: When published steps, or a link that came back, last showed that it is alive.
+        probed_s: When the last round of probes with an answer began.
+        missed_by: The probers of that round, if none of them has reached its machine.
+        accepts_probes: Whether one of them has reached its agent's port.
+        agent_exited: Its agent has closed the connection, or its port is closed, and no probe has reached it since.
     """
 
     name: str
@@ -64,7 +68,10 @@ class NodeState:
     isolated: bool = False  # declared lost while connected, because no other node could reach it
     probe_round: ProbeRound | None = None
     reachable: bool = False  # a probe reached its machine
-    frozen: bool = False  # silent for `agent_wait_s`, although its agent's port still accepts probes
+    probed_s: float = UNDATED
+    missed_by: tuple[str, ...] = ()
+    accepts_probes: bool = False
+    agent_exited: bool = False
 
     @property
     def suspect(self) -> bool:
@@ -120,6 +127,20 @@ class PartitionCheck:
     others_connected: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Partition:
+    """The isolation of a connected node, which began with `published` steps and was last confirmed at `seen_s`.
+
+    For `unreached`, see `PartitionCheck`.
+    """
+
+    since_s: float
+    seen_s: float
+    published: int
+    missed_by: tuple[str, ...]
+    unreached: set[str]
+
+
 @dataclass(slots=True)
 class NodeDirectory:
     """Agent addresses and connected nodes, updated one node at a time. Call `changed` after setting a link.
@@ -168,18 +189,15 @@ class NodeHealth:
     """The nodes that the controller cannot rely on.
 
     Attributes:
-        absent: The nodes that have yet to rejoin a restarted controller, which waits until `absent_until_s`.
+        absent: The nodes that have yet to rejoin a restarted controller.
         suspected: The nodes whose agents are disconnected or missing heartbeats.
-        checked_s: When the suspected nodes were last checked.
-        watch_due_s: When their next check was due.
+        partitions: The connected nodes that no other node can reach.
         impaired: By node behind a bad link, its packet loss.
     """
 
     absent: set[str] = field(default_factory=set)
-    absent_until_s: float | None = None
     suspected: set[str] = field(default_factory=set)
-    checked_s: float = 0.0
-    watch_due_s: float | None = None
+    partitions: dict[str, Partition] = field(default_factory=dict)
     impaired: Mapping[str, float] = field(default_factory=dict)
 
     def network_rated(self, impaired: Mapping[str, float]) -> None:

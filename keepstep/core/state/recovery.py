@@ -60,7 +60,6 @@ class RecoveryState:
         gather_until_s: How long to wait for further deaths, so that one generation replaces them all.
         same_failures: How often a failure has occurred, by its rank, step and kind.
         last_exit_code: The job's exit code if the latest failure cannot be repaired.
-        awaited: The stopped workers that hold a shard's last copy.
         announced_exits: By worker that is about to exit, its `ScriptEnded.refusal`.
         in_place: By survivor that has exited, its successor on the same slot.
         in_place_until_s: How long such a successor waits for a killed worker to leave the slot.
@@ -72,7 +71,6 @@ class RecoveryState:
     gather_until_s: float | None = None
     same_failures: Counter[tuple[int, int, str]] = field(default_factory=Counter)
     last_exit_code: int = 1
-    awaited: set[int] = field(default_factory=set)
     announced_exits: dict[int, str] = field(default_factory=dict)
     in_place: dict[int, int | None] = field(default_factory=dict)
     in_place_until_s: float = 0.0
@@ -83,11 +81,6 @@ class RecoveryState:
         """Keep the report if it is the first of its generation."""
         if self.failure_report is None:
             self.failure_report = report
-
-    def postpone_report(self, delay_s: float) -> None:
-        if self.failure_report is not None:
-            self.failure_report.seen_s += delay_s
-            self.failure_report.until_s += delay_s
 
     def expect_exit(self, worker: int, rejection: str, until_s: float) -> None:
         """Note an announced exit. A peer's failure report then waits for the exit status, until `until_s`."""

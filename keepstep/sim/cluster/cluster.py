@@ -17,6 +17,7 @@ from keepstep.core.actions import (
     Announce,
     AnnounceTo,
     EndJob,
+    InterruptStep,
     KillWorker,
     Log,
     Persist,
@@ -33,7 +34,6 @@ from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
     Event,
-    HeartbeatLate,
     HeartbeatMissed,
     ProbeAnswered,
     Resumed,
@@ -224,9 +224,7 @@ class Cluster:
             return
         if self.controller is None:
             # Agent reports wait for the next controller. The controller's own observations are lost.
-            if not isinstance(
-                event, (AgentJoined, AgentDisconnected, HeartbeatLate, HeartbeatMissed, ProbeAnswered)
-            ):
+            if not isinstance(event, (AgentJoined, AgentDisconnected, HeartbeatMissed, ProbeAnswered)):
                 self.outbox.append(lambda: self.dispatch(event))
             return
         actions = self.controller.step(event, self.event_queue.now_s)
@@ -290,6 +288,8 @@ class Cluster:
                     self._to_node(action.node, partial(self.fills.execute, action))
                 case ServeMigration() | Prepare():
                     self._to_worker(action.worker, partial(handle_migration_action, action))
+                case InterruptStep():
+                    self._to_worker(action.worker, lambda w: w.interrupt_step())
                 case StandBy():
                     self._to_worker(action.worker, lambda w: w.stand_by())
                 case Release():

@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from keepstep.core.actions import Probe
-from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
-    HeartbeatLate,
     HeartbeatMissed,
     ProbeAnswered,
     WorkerIdle,
@@ -111,10 +109,6 @@ def partition_node(cluster: api.ClusterApi) -> None:
     began_s = cluster.event_queue.now_s
     heals_s = cluster.delay(20.0)
 
-    def heartbeat_late() -> None:
-        if VICTIM in cluster.reachability.cut and cluster.end is None:
-            cluster.deliver(HeartbeatLate(node=VICTIM), DelayedChannel(cluster.event_queue))
-
     def heartbeat_missed() -> None:
         if VICTIM in cluster.reachability.cut and cluster.end is None:
             event = HeartbeatMissed(node=VICTIM, silent_s=cluster.event_queue.now_s - began_s)
@@ -128,7 +122,6 @@ def partition_node(cluster: api.ClusterApi) -> None:
         cluster.reachability.leave(VICTIM)
         _rejoin(cluster)
 
-    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S - PROBE_TIMEOUT_S, heartbeat_late)
     cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
     cluster.event_queue.after(heals_s, heal)
 

@@ -172,6 +172,12 @@ class VirtualWorker:
                 self.handle(CopyStarted())  # discard the state, which belongs to another rank
             self.handle(Interrupted(generation=generation))
 
+    def interrupt_step(self) -> None:
+        """Fail the current step at the controller's request. A worker in a recovery has no groups to abort."""
+        is_training = self.machine.phase in (WorkerPhase.RUN, WorkerPhase.IN_BARRIER, WorkerPhase.UPDATE)
+        if is_training and not self.finished and self.communicator is not None:
+            self.saw_failure(self.communicator, self.token)
+
     def release(self) -> None:
         """Exit in any phase, because all ranks have finished."""
         self.cluster.exit(self, 0)

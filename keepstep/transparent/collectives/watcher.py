@@ -119,6 +119,10 @@ class WaitWatcher:
 
     def _check_waits(self) -> None:
         log, dispatcher = self._log, self._issuer.dispatcher
+        table = self._issuer.table
+        self._session.longest_group_timeout_s = max(
+            map(table.timeout_s, list(table.timeouts_s)), default=None
+        )
         full = log.problems.get(FULL)
         if full is not None and log.retains and not log.in_setup:  # the next commit point may be far off
             self._session.checks.failed(RECORD_CHECK, str(full), self._session.machine.step_count)

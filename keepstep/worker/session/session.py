@@ -21,6 +21,7 @@ import torch
 from keepstep import clock
 from keepstep.core.actions import (
     Announce,
+    InterruptStep,
     Prepare,
     Release,
     SetProtected,
@@ -115,6 +116,7 @@ class Session:
         self.warming_up = False
         self.retries_exceptions = True  # False in code that a replacement would not or could not repeat
         self.device_type = "cpu"
+        self.longest_group_timeout_s: float | None = None  # None: the script has set none
         self.fixed_nccl_setup_s: float | None = None  # the user's timeout for a communicator's setup
         # In transparent mode, the script's GPU. It has no index until the script has shown which one that is.
         self.gpu: torch.device | None = None
@@ -390,6 +392,10 @@ class Session:
                     self._abort_requested |= abort
                     self._abort_if_released()
                     self.lock.notify_all()
+            case InterruptStep(reason=reason):
+                with self.lock:
+                    if self.joined and not (self.groups.warming_up or self.groups.observing):
+                        self.groups.abort(reason)
             case Fenced(reason=reason):
                 self.terminate(reason)
             case _ if type(message) in self._subscribers:

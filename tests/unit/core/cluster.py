@@ -6,6 +6,7 @@ from keepstep.core.actions import Probe, StartWorker
 from keepstep.core.events import (
     AgentJoined,
     FingerprintTaken,
+    HeartbeatMissed,
     ProbeAnswered,
     Progressed,
     StateDescribed,
@@ -56,3 +57,15 @@ def place(job: Job, rank: int) -> str:
 def answer(job: Job, outcome: str) -> None:
     for probe in of(Probe, job.past):
         job.send(ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome))
+
+
+def stay_silent(job: Job, nodes: str, seconds: float, outcome: str = "silent") -> None:
+    """Let these nodes miss their heartbeats, while the others probe them with this outcome."""
+    for quarter in range(round(4 * seconds)):
+        for name in nodes:
+            if quarter % 4 == 0:
+                job.send(HeartbeatMissed(node=name, silent_s=1.0), after_s=0.0)
+            if (probes := job.machine.state.nodes[name].probe_round) is not None:
+                for by in sorted({*probes.asked} - {*nodes}):
+                    job.send(ProbeAnswered(node=name, by=by, outcome=outcome), after_s=0.0)
+        job.advance_time(0.25)

@@ -133,15 +133,3 @@ def node_lost(
         process_lost(state, worker, None, text, now_s, "node", first_evidence_s)
     state.spare_pool.links.forget(node)
     schedule_broadcast(state, now_s)
-
-
-def expire_absent_nodes(state: JobState, now_s: float) -> None:
-    """Declare lost the nodes whose agents do not rejoin in time after a controller restart."""
-    if not state.node_health.absent:
-        state.node_health.absent_until_s = None
-    elif state.node_health.absent_until_s is None:
-        state.node_health.absent_until_s = now_s + state.config.agent_wait_s
-    elif now_s >= state.node_health.absent_until_s:
-        for node in sorted(state.node_health.absent):
-            reason = f"its agent did not reconnect within {state.config.agent_wait_s:.0f} s"
-            node_lost(state, node, reason, now_s)

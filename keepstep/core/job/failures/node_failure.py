@@ -1,37 +1,30 @@
-"""Decide when to declare a node lost.
+"""Collect the evidence against nodes whose agents are silent or disconnected, for `keepstep.core.job.suspicions`.
 
-Two independent signs are required. Any of these pairs is enough:
-
-- Its agent disconnected, and ranks on other nodes report failed collectives that nothing else explains.
-- Its agent is silent or disconnected, and no other node can reach its machine. A probe is a TCP connect,
-  which the kernel accepts even if the agent is starved or stopped.
-- Its agent stays silent or disconnected for `agent_wait_s`, and its ranks publish no step in that time.
-
-A node with ranks is not declared lost while steps are being published, because every step needs all ranks.
-Steps say nothing about a node without ranks. Failure reports do not count against a node that holds the last copy
-of a shard: they may only mean that its agent, which can host the store, is restarting. A silent node gets a few
-seconds to return, unless it can be replaced at once.
-A frozen node that holds the last copy of a shard gets `spare_timeout_s`, unless the job has a checkpoint.
+A starved or restarting agent misses heartbeats while its ranks train on. So other nodes probe the machine, with a TCP
+connect that its kernel accepts however busy the agent is. Published steps count as signs of life, because every step
+needs all ranks. Only an exit or an error is proof: a closed connection together with failed collectives on other nodes,
+or an agent that has exited and does not return.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import math
+from collections.abc import Iterator
 from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
+from keepstep.core.detection.rule import Observation, Symptom
 from keepstep.core.events import (
     AgentDisconnected,
-    HeartbeatLate,
     HeartbeatMissed,
     HeartbeatResumed,
     ProbeAnswered,
 )
 from keepstep.core.job.failures.agents import node_lost, slots_available
 from keepstep.core.job.observe_mode import observe_node
-from keepstep.core.job.protection.copies import holds_last_copy, survives_without_nodes
-from keepstep.core.job.protection.restart_budget import may_restart_all
+from keepstep.core.job.protection.copies import holds_last_copy
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.nodes import (
     UNDATED,
     AgentConnectionState,
@@ -40,17 +33,13 @@ from keepstep.core.state.nodes import (
     domain_of,
     shared_levels,
 )
+from keepstep.core.state.suspicions import Suspect
 from keepstep.exit_codes import EXIT_PEER_LOST
 
 MAX_PROBERS = 3
 PROBER_CANDIDATES = 64
 PROBE_INTERVAL_S = 1.0
-CONTROLLER_PAUSE_S = 0.5
 RETURN_GRACE_S = 5.0
-LINK_OUTAGE_S = 5.0  # time for a link to come back
-SAME_OUTAGE_S = 2.0  # nodes that fall silent within this time probably share the cause
-FEW_SUSPECTS = 32
-CHECK_INTERVAL_S = 0.1
 SILENT = "silent"
 REACHED = "reached"
 # Ranks that passed the commit barrier before the node went silent can still publish one step.
@@ -63,9 +52,11 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
     if node is None or node.link is AgentConnectionState.LOST:
         return
     if not node.suspect:
-        node.since_s, node.published_then = now_s, state.progress.published
-        node.published_seen, node.loss_logged = state.progress.published, False
-        node.frozen = False
+        _begin_absence(state, node, now_s)
+        # The controller closes a silent agent's connection itself, which says nothing about the agent.
+        node.agent_exited = True
+    if event.first_evidence_s is not None:
+        node.since_s = event.first_evidence_s
     state.link(node, AgentConnectionState.DISCONNECTED)
     node.reachable = False
     if state.has_workers(node.name):
@@ -73,14 +64,14 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
             f"the agent of {node.name} disconnected ({event.reason}); its workers may still be running",
             "warning",
         )
-    _start_probes(state, node, now_s)
+    start_probes(state, node, now_s)
 
 
-def heartbeat_late(state: JobState, event: HeartbeatLate, now_s: float) -> None:
-    """Start probing early, so that the results are ready if the heartbeat times out."""
-    node = state.nodes.get(event.node)
-    if node is not None and node.link is AgentConnectionState.CONNECTED:
-        _start_probes(state, node, now_s)
+def _begin_absence(state: JobState, node: NodeState, since_s: float) -> None:
+    node.since_s = since_s
+    node.published_then = node.published_seen = state.progress.published
+    node.loss_logged = node.reachable = node.accepts_probes = node.agent_exited = False
+    node.missed_by = ()
 
 
 def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
@@ -90,15 +81,11 @@ def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> N
         return
     node.silent_s = event.silent_s
     if node.link is AgentConnectionState.CONNECTED:
-        node.since_s, node.published_then = now_s - event.silent_s, state.progress.published
-        node.published_seen, node.loss_logged = state.progress.published, False
-        node.reachable = node.frozen = False
-        if node.asked_s < node.since_s:
-            node.probe_round = None  # it belongs to an earlier outage
+        _begin_absence(state, node, now_s - event.silent_s)
         state.link(node, AgentConnectionState.SILENT)
     if node.probe_round is None:
         node.reachable = False
-        _start_probes(state, node, now_s)
+        start_probes(state, node, now_s)
 
 
 def heartbeat_resumed(state: JobState, event: HeartbeatResumed, now_s: float) -> None:
@@ -109,7 +96,10 @@ def heartbeat_resumed(state: JobState, event: HeartbeatResumed, now_s: float) ->
         state.log(f"node {node.name} is responding again; {reason}, so it must rejoin", "warning")
         state.actions.append(DropAgent(node=node.name, reason=reason))
     if node is not None and node.link is AgentConnectionState.SILENT:
-        node.probe_round, node.reachable, node.silent_s = None, False, 0.0
+        node.probe_round = None
+        node.reachable = False
+        node.missed_by = ()
+        node.silent_s = 0.0
         state.link(node, AgentConnectionState.CONNECTED)
         slots_available(state, now_s)
 
@@ -120,39 +110,16 @@ def probe_answered(state: JobState, event: ProbeAnswered) -> None:
         node.probe_round.answers[event.by] = event.outcome
 
 
-def watch_nodes(state: JobState, now_s: float) -> None:
-    """Check suspect nodes and declare the failed ones lost. Idempotent."""
-    if not state.node_health.suspected:
-        state.node_health.watch_due_s = None
-        return
-    if now_s < next_check_s(state):
-        return
-    _extend_after_pause(state, now_s)
-    state.node_health.checked_s = now_s
-    if state.lifecycle.pending_exit is None:
-        grace_s = _grace_s(state)
-        for node in state.suspects():
-            within_wait = now_s < node.since_s + state.config.agent_wait_s
-            if state.lifecycle.finishing and (within_wait or not state.has_workers(node.name)):
-                continue  # nothing to recover, and it may still return with its workers' exit statuses
-            _update_suspect(state, node, now_s)
-            reason = _loss_reason(state, node, now_s, grace_s)
-            if reason is not None:
-                declare_lost(state, node, reason, now_s)
-    state.node_health.watch_due_s = min(watch_deadlines(state, now_s), default=None)
-
-
-def next_check_s(state: JobState) -> float:
-    """Return the earliest time of the next check of suspect nodes.
-
-    A few suspects are checked on every event. With many, as when the controller's own network fails, checks
-    are rate-limited so that they do not starve other work.
-    """
-    return (
-        state.node_health.checked_s + CHECK_INTERVAL_S
-        if len(state.node_health.suspected) > FEW_SUSPECTS
-        else state.node_health.checked_s
-    )
+def suspect_nodes(state: JobState, now_s: float) -> Iterator[Suspect]:
+    """Bring the evidence up to date, and yield it. A node's proofs come before its mere silence."""
+    grace_s = _grace_s(state)
+    for node in state.suspects():
+        if node.loss_logged or (state.lifecycle.finishing and not state.has_workers(node.name)):
+            continue
+        _read_probes(node, now_s)
+        _update_suspect(state, node, now_s)
+        yield from _proofs(state, node, grace_s)
+        yield _silence(state, node, now_s)
 
 
 def may_explain_report(state: JobState, now_s: float) -> bool:
@@ -172,31 +139,17 @@ def may_explain_report(state: JobState, now_s: float) -> bool:
     )
 
 
-def watch_deadlines(state: JobState, now_s: float) -> list[float]:
-    """Return the future times at which `watch_nodes` must run even if no event arrives."""
-    config = state.config
-    if len(state.node_health.suspected) > FEW_SUSPECTS:
-        return [max(now_s, next_check_s(state))]
-    deadlines: list[float | None] = []
-    grace_s = _grace_s(state)
+def probe_deadlines(state: JobState, now_s: float) -> list[float]:
+    """Return the future times at which probes end or begin, or a held failure report is released."""
+    deadlines = []
     for node in state.suspects():
         if node.probe_round is not None:
             deadlines.append(node.probe_round.until_s)
         if node.link is AgentConnectionState.DISCONNECTED:
-            deadlines += [
-                _wait_until_s(state, node),
-                _stalled_until_s(state, node),
-                node.asked_s + PROBE_INTERVAL_S,
-            ]
-            seen_s = _unexplained_s(state)
-            if seen_s is not None:
-                deadlines.append(max(node.since_s, seen_s) + grace_s)
-    if state.recovery.failure_report is not None and state.node_health.suspected:
-        deadlines += [
-            state.recovery.failure_report.seen_s + hold_s
-            for hold_s in (config.suspect_hold_s, RETURN_GRACE_S)
-        ]
-    return [mark for mark in deadlines if mark is not None and mark > now_s]
+            deadlines.append(node.asked_s + PROBE_INTERVAL_S)
+    if (report := state.recovery.failure_report) is not None:
+        deadlines += [report.seen_s + state.config.suspect_hold_s, report.seen_s + RETURN_GRACE_S]
+    return [mark for mark in deadlines if mark > now_s]
 
 
 # ---- one node -----------------------------------------------------------------------------------------
@@ -216,90 +169,79 @@ def _update_suspect(state: JobState, node: NodeState, now_s: float) -> None:
         and node.probe_round is None
         and now_s >= node.asked_s + PROBE_INTERVAL_S
     ):
-        _start_probes(state, node, now_s)
+        start_probes(state, node, now_s)
 
 
-def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float) -> str | None:
-    """Return why the node should be declared lost now, or None."""
-    config = state.config
-    if node.link is AgentConnectionState.DISCONNECTED:
-        seen_s = _unexplained_s(state)
-        if seen_s is not None and now_s >= max(node.since_s, seen_s) + grace_s and _is_blamed(state, node):
-            return f"its agent disconnected and {_describe_report(state)}"
-        if (stalled_s := _stalled_until_s(state, node)) is not None and now_s >= stalled_s:
-            return (
-                f"its agent is disconnected and the recovery has waited {config.node_stalled_s:g} s for "
-                "its ranks"
-            )
-        # The controller itself closes a frozen agent's connection after a while, which is no new evidence.
-        may_thaw = node.frozen and now_s < node.since_s + config.spare_timeout_s
-        if now_s >= _wait_until_s(state, node) and not (may_thaw and _holds_all_progress(state, node)):
-            return f"its agent did not reconnect within {config.agent_wait_s:g} s"
+def _read_probes(node: NodeState, now_s: float) -> None:
     probe_round = node.probe_round
     if probe_round is None or not (probe_round.complete or now_s >= probe_round.until_s):
-        return None
+        return
     node.probe_round = None
-    outcomes = set(probe_round.answers.values())
-    node.reachable = bool(outcomes - {SILENT})
-    # The kernel accepts probes even if no process can run, for example on a hung disk or while swapping.
-    if outcomes and now_s >= _wait_until_s(state, node):
-        if not state.has_members(node.name):
-            return f"its agent sent no heartbeat for {config.agent_wait_s:g} s"
-        if is_dispensable(state, node) or _can_roll_back_without(state, node, now_s):
-            return f"its agent sent no heartbeat and no step completed for {config.agent_wait_s:g} s"
-        if REACHED in outcomes and not node.frozen and _holds_all_progress(state, node):
-            state.log(
-                f"node {node.name} is frozen, but holds the last copy of a shard, and there is no checkpoint: "
-                f"waiting for it, for at most {config.spare_timeout_s:.0f} s",
-                "warning",
-            )
-        node.frozen = REACHED in outcomes
-    if node.reachable or not outcomes:
-        return None
-    # This evidence expires, because steps that were reported late may predate the outage.
-    if node.progress_s > max(node.since_s, now_s - config.node_stalled_s):
-        node.reachable = True  # every published step needs its ranks
-        return None
-    if state.has_members(node.name) and not _ranks_elsewhere(state, node):
-        return None  # it holds all of the state, so waiting is better than losing it
-    if now_s < node.since_s + LINK_OUTAGE_S and _is_worth_waiting_for(state, node):
-        return None
-    probers = ", ".join(sorted(probe_round.answers))
-    return f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {probers} cannot reach it either"
+    if not (outcomes := set(probe_round.answers.values())):
+        return
+    node.probed_s = node.asked_s
+    node.reachable = outcomes != {SILENT}
+    node.accepts_probes = REACHED in outcomes
+    if node.accepts_probes and node.missed_by:
+        node.progress_s = now_s  # its link is back, and its connections have yet to retransmit
+    node.missed_by = () if node.reachable else tuple(sorted(probe_round.answers))
+    if node.reachable:
+        node.agent_exited = not node.accepts_probes and node.link is AgentConnectionState.DISCONNECTED
 
 
-def _can_roll_back_without(state: JobState, node: NodeState, now_s: float) -> bool:
-    """Return whether other nodes could run this node's ranks from a checkpoint."""
-    return state.checkpoints.saved_step > 0 and _replaceable(state, node) and may_restart_all(state, now_s)
+def _silence(state: JobState, node: NodeState, now_s: float) -> Suspect:
+    since_s = max(node.since_s, node.progress_s)
+    # Its ranks may be training, which takes a few steps to show.
+    steps = PROGRESS_EVIDENCE_STEPS + 1 if state.has_members(node.name) else 0
+    minimum_s = steps * state.moves.step_timer.step_s
+    if node.missed_by:
+        probers = ", ".join(node.missed_by)
+        reason = (
+            f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {probers} cannot reach it either"
+        )
+    elif node.link is AgentConnectionState.DISCONNECTED:
+        minimum_s = max(minimum_s, state.config.agent_wait_s)
+        reason = f"its agent did not reconnect within {now_s - since_s:.0f} s"
+    else:
+        # If no prober has answered either, the fault may be the controller's.
+        is_probed = node.probed_s >= node.since_s
+        minimum_s = max(minimum_s, state.config.agent_wait_s) if is_probed else math.inf
+        no_step = " and no step completed" if steps else ""
+        reason = f"its agent sent no heartbeat{no_step} for {now_s - since_s:.0f} s"
+    observation = Observation(symptom=Symptom.UNREACHABLE, since_s=since_s, minimum_s=minimum_s)
+    return Suspect(key=node.name, observation=observation, reason=reason)
 
 
-def _holds_all_progress(state: JobState, node: NodeState) -> bool:
-    """Return whether the job would lose all its steps with this node."""
-    return not (state.config.observe or state.checkpoints.saved_step) and holds_last_copy(state, node.name)
+def _proofs(state: JobState, node: NodeState, grace_s: float) -> Iterator[Suspect]:
+    """Yield the exits and errors that count against a node, each with the time that its agent gets to restart."""
+    config = state.config
 
+    def proof(since_s: float, minimum_s: float, reason: str) -> Suspect:
+        since_s = max(since_s, node.since_s)
+        observation = Observation(symptom=Symptom.PROOF, since_s=since_s, minimum_s=minimum_s)
+        return Suspect(key=node.name, observation=observation, reason=reason)
 
-def _is_worth_waiting_for(state: JobState, node: NodeState) -> bool:
-    """Return whether a node's link may come back, and declaring it lost now gains nothing or could lose steps."""
-    if node.link is not AgentConnectionState.SILENT or state.config.observe:
-        return False
-    # After the failure of a switch or of the controller's link, the copies and spares may be cut off too.
-    if any(other is not node and _fell_silent_with(other, node) for other in state.nodes.values()):
-        return True
-    if not state.has_members(node.name):
-        return True  # nothing waits for it, and its spares would have to start again
-    lacks_backup = any(
-        worker.number in state.protection.missing_backups for worker in state.members.of_node(node.name)
-    )
-    return lacks_backup or not _replaceable(state, node) or holds_last_copy(state, node.name)
-
-
-def _fell_silent_with(other: NodeState, node: NodeState) -> bool:
-    answers = {} if other.probe_round is None else other.probe_round.answers
-    if other.reachable or {*answers.values()} - {SILENT}:
-        return False
-    if other.link is AgentConnectionState.CONNECTED:  # it is probed as soon as its heartbeat is late
-        return other.probe_round is not None and other.asked_s >= node.since_s
-    return other.link is AgentConnectionState.SILENT and abs(other.since_s - node.since_s) < SAME_OUTAGE_S
+    has_failed = state.has_proven_failure() and not state.lifecycle.finishing
+    is_disconnected = node.link is AgentConnectionState.DISCONNECTED
+    seen_s = _unexplained_s(state) if has_failed else None
+    if seen_s is not None and (is_disconnected or node.missed_by) and _is_blamed(state, node):
+        sign = "its agent disconnected" if is_disconnected else "it is unreachable"
+        yield proof(seen_s, grace_s, f"{sign} and {_describe_report(state)}")
+    may_have_died = node.agent_exited or (has_failed and is_disconnected)
+    if may_have_died and (announced_s := _awaited_by_recovery_s(state, node)) is not None:
+        waited = f"the recovery has waited {config.node_stalled_s:g} s for its ranks"
+        yield proof(announced_s, config.node_stalled_s, f"its agent is disconnected and {waited}")
+    if not node.agent_exited:
+        return
+    has_peers = state.has_members(node.name) and _ranks_elsewhere(state, node)
+    if has_failed and has_peers and node.missed_by:
+        yield proof(
+            node.since_s, 0.0, f"its agent has exited, and {', '.join(node.missed_by)} cannot reach it"
+        )
+    # Workers outlive their agent. If they had died with it, their peers would have seen the connections close.
+    if has_failed or node.missed_by or not has_peers or state.phase is not JobPhase.RUNNING:
+        reason = f"its agent did not reconnect within {config.agent_wait_s:g} s"
+        yield proof(node.progress_s, config.agent_wait_s, reason)
 
 
 def _is_blamed(state: JobState, node: NodeState) -> bool:
@@ -309,22 +251,12 @@ def _is_blamed(state: JobState, node: NodeState) -> bool:
     return state.config.observe or not holds_last_copy(state, node.name)
 
 
-def is_dispensable(state: JobState, node: NodeState, unreached: Collection[str] = ()) -> bool:
-    """Return whether other nodes can run this node's ranks and hold replicas or mirrors of their state.
-
-    Copies on the `unreached` nodes do not count.
-    """
-    if not _loss_is_actionable(state, node):
-        return False
-    ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
-    return all(
-        survives_without_nodes(state, rank, (node.name, *unreached)) for rank in ranks if rank is not None
-    )
-
-
 def declare_lost(state: JobState, node: NodeState, reason: str, now_s: float) -> None:
     """Declare the node lost. In observe mode, only record that, once."""
     node.probe_round = None
+    if (partition := state.node_health.partitions.pop(node.name, None)) is not None:
+        node.since_s = partition.since_s
+        node.isolated = True
     if not state.config.observe:
         node_lost(state, node.name, reason, now_s, min(node.since_s, now_s))
     elif not node.loss_logged:
@@ -366,12 +298,8 @@ def _grace_s(state: JobState) -> float:
     return state.config.node_grace_s if 2 * away <= max(2, len(nodes)) else RETURN_GRACE_S
 
 
-def _wait_until_s(state: JobState, node: NodeState) -> float:
-    return max(node.since_s, node.progress_s) + state.config.agent_wait_s
-
-
-def _stalled_until_s(state: JobState, node: NodeState) -> float | None:
-    """Return when a recovery stops waiting for the ranks of a disconnected node, or None to keep waiting.
+def _awaited_by_recovery_s(state: JobState, node: NodeState) -> float | None:
+    """Return since when a recovery has waited for the ranks of a node, if it can do without them.
 
     They may have died with their agent, in which case their deaths would never be reported.
     """
@@ -380,7 +308,7 @@ def _stalled_until_s(state: JobState, node: NodeState) -> float | None:
         return None
     if holds_last_copy(state, node.name):
         return None
-    return max(node.since_s, incident.announced_s) + state.config.node_stalled_s
+    return incident.announced_s
 
 
 def _loss_is_actionable(state: JobState, node: NodeState) -> bool:
@@ -406,20 +334,7 @@ def _ranks_elsewhere(state: JobState, node: NodeState) -> bool:
     return any(name != node.name for name in state.member_nodes())
 
 
-def _extend_after_pause(state: JobState, now_s: float) -> None:
-    """Extend the deadlines if the controller was stopped or starved, because it may have missed messages."""
-    late_s = 0.0 if state.node_health.watch_due_s is None else now_s - state.node_health.watch_due_s
-    if late_s < CONTROLLER_PAUSE_S:
-        return
-    for node in state.suspects():
-        node.probe_round = None
-        if node.since_s != UNDATED:
-            node.since_s += late_s
-        node.asked_s = now_s
-    state.recovery.postpone_report(late_s)
-
-
-def _start_probes(state: JobState, node: NodeState, now_s: float) -> None:
+def start_probes(state: JobState, node: NodeState, now_s: float) -> None:
     """Ask other connected nodes to probe this one, preferring nodes in other failure domains."""
     if not node.peer:
         return

@@ -1,7 +1,7 @@
 """Detect a node that can reach the controller but not the other nodes.
 
 Its agent reports this repeatedly. Between two reports, other nodes probe it and each other, and it is
-declared lost if it alone is isolated. If the network splits into larger parts, no part is declared lost.
+a suspect if it alone is isolated. If the network splits into larger parts, no part is suspected.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ from collections.abc import Iterator
 from itertools import islice
 
 from keepstep.core.actions import DropAgent, Probe
+from keepstep.core.detection.rule import Observation, Symptom
 from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.core.job.failures.node_failure import (
     PROGRESS_EVIDENCE_STEPS,
     SILENT,
-    declare_lost,
-    is_dispensable,
 )
 from keepstep.core.job.protection.copies import live_holders, mirror_nodes
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import AgentConnectionState, NodeState, PartitionCheck
+from keepstep.core.state.nodes import AgentConnectionState, NodeState, Partition, PartitionCheck
+from keepstep.core.state.suspicions import Suspect
 
 MAX_PROBERS = 8
 MAX_CONCURRENT_CHECKS = 8  # concurrent checks; thousands of agents report if the whole network fails
@@ -37,6 +37,7 @@ def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: flo
     call = calls.get(node.name)
     if event.answered:
         calls.pop(node.name, None)
+        state.node_health.partitions.pop(node.name, None)
         if node.link is AgentConnectionState.LOST and node.isolated:
             state.log(f"node {node.name} can reach other nodes again and will rejoin")
             state.actions.append(DropAgent(node=node.name, reason="it can reach other nodes again"))
@@ -44,11 +45,33 @@ def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: flo
         pass  # handled by `node_failure`
     elif call is None:
         _start_check(state, node, now_s)
-    elif _is_isolated(state, call) and is_dispensable(state, node, call.unreached):
-        node.since_s, node.isolated = call.began_s, True
-        probers = ", ".join(sorted(call.missing))
-        declare_lost(
-            state, node, f"its agent is connected, but {probers} cannot reach it at {node.peer}", now_s
+    elif _is_isolated(state, call):
+        known = state.node_health.partitions.get(node.name)
+        state.node_health.partitions[node.name] = Partition(
+            since_s=call.began_s if known is None else known.since_s,
+            seen_s=now_s,
+            published=call.published if known is None else known.published,
+            missed_by=tuple(sorted(call.missing)),
+            unreached=call.unreached,
+        )
+
+
+def partitioned_nodes(state: JobState, now_s: float) -> Iterator[Suspect]:
+    """Yield the connected nodes that are still known to be isolated."""
+    for name, partition in list(state.node_health.partitions.items()):
+        node = state.nodes[name]
+        is_training = state.progress.published >= partition.published + PROGRESS_EVIDENCE_STEPS
+        is_outdated = now_s > partition.seen_s + 2 * VALID_S  # one check may be inconclusive
+        if is_training or is_outdated or node.loss_logged or node.link is not AgentConnectionState.CONNECTED:
+            del state.node_health.partitions[name]
+            continue
+        minimum_s = (PROGRESS_EVIDENCE_STEPS + 1) * state.moves.step_timer.step_s
+        yield Suspect(
+            key=name,
+            observation=Observation(
+                symptom=Symptom.UNREACHABLE, since_s=partition.since_s, minimum_s=minimum_s
+            ),
+            reason=f"its agent is connected, but {', '.join(partition.missed_by)} cannot reach it at {node.peer}",
         )
 
 

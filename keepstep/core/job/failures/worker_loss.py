@@ -1,19 +1,12 @@
-"""Handle a worker that has exited or was declared lost. Replacements are chosen in `recovery.rules`.
-
-A stopped worker that holds the only copy of a shard is not killed. It may be continued, for example after a
-user has inspected the job or a machine was suspended, and waiting only costs time.
-"""
+"""Handle a worker that has exited or was declared lost. Replacements are chosen in `decisions`."""
 
 from __future__ import annotations
 
 import signal
 
-from keepstep.core.detection.hangs import STOPPED
-from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.checkpointing.last_save import save_first
 from keepstep.core.job.launch.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
-from keepstep.core.job.protection.copies import has_state, survives_without_workers
 from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.restarts_in_place import (
     exited_to_restart,
@@ -245,35 +238,3 @@ def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: f
         log = f"logs/worker-{victim.worker}.stderr in the run directory"
         why = f"rank {victim.rank} could not be replaced: {victim.reason} (see {log})"
     state.recovery.unrestorable = why
-
-
-def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
-    """Return whether to spare a stopped worker that holds a shard's last copy, for up to `spare_timeout_s`.
-
-    Its agent repeats the report, so the decision is made again periodically.
-    """
-    if event.evidence.get("state") != STOPPED or not _holds_the_last_copy(state, event.worker):
-        state.recovery.awaited.discard(event.worker)
-        return False
-    since_s = event.first_evidence_s
-    limit_s = state.config.spare_timeout_s
-    if since_s is not None and now_s - since_s >= limit_s:
-        return False
-    if event.worker not in state.recovery.awaited:
-        state.recovery.awaited.add(event.worker)
-        worker = state.members.workers[event.worker]
-        process = f" (kill -CONT {worker.pid} on {worker.node})" if worker.pid else f" (on {worker.node})"
-        state.log(
-            f"{state.name(event.worker)} is stopped and holds the only copy of its state: waiting for "
-            f"it to continue{process}, for at most {limit_s:.0f} s",
-            "warning",
-        )
-    return True
-
-
-def _holds_the_last_copy(state: JobState, number: int) -> bool:
-    """Return whether this shard is known to have no other copy. Those of other stopped workers do not count."""
-    rank = state.rank_of(number)
-    if rank is None or rank not in state.protection.shards or not has_state(state, number):
-        return False
-    return not survives_without_workers(state, rank, {number, *state.recovery.awaited})

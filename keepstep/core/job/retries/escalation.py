@@ -17,9 +17,11 @@ def count_failed_generation(state: JobState, now_s: float) -> None:
     """Count a failure report that no death explains. The incident must be open."""
     assert state.incident is not None
     announced_s = state.incident.announced_s
+    has_timed_out = announced_s is not None and now_s - announced_s >= SHORTEST_TIMEOUT_S
+    if has_timed_out and state.suspicions.silent is not None:
+        return  # it lacked a silent rank, and the wait for that one has its own limit
     state.failed_generations.count += 1
-    if announced_s is not None and now_s - announced_s >= SHORTEST_TIMEOUT_S:
-        state.failed_generations.timed_out += 1
+    state.failed_generations.timed_out += has_timed_out
 
 
 def may_reconnect(state: JobState) -> bool:

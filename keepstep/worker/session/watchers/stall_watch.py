@@ -13,15 +13,17 @@ import atexit
 import contextlib
 import threading
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from keepstep import clock
+from keepstep.core.events import ScriptTimeoutsChanged
 from keepstep.wire.memory.shared_memory import Phase, RankWait, WaitsFor
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.session.timeouts import script_timeouts, timeout_s
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 if TYPE_CHECKING:
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 1.0
 _JOIN_S = 5.0
+FILL_QUEUE_AFTER_S = 5.0
+MAX_QUEUE_ENTRIES = 8192  # several times the length of CUDA's launch queue
+BLOCKED_LAUNCH_S = 0.02
 
 
 def _is_capturing(stream: Any) -> bool:
@@ -42,6 +47,8 @@ class _StreamProbe:
     def __init__(self) -> None:
         self._recorder: threading.Thread | None = None
         self._event: Any = None
+        self._has_filled_queue = False
+        self._has_advanced = False
 
     def is_stalled(self, stream: Any) -> bool:
         """Return whether the stream has yet to finish the work that it had at an earlier call."""
@@ -51,11 +58,45 @@ class _StreamProbe:
             return True
         self._event = None
         if not _is_capturing(stream) and not stream.query():
-            self._recorder = threading.Thread(
-                target=self._record, args=(stream,), name="keepstep-probe", daemon=True
-            )
-            self._recorder.start()
+            self._has_filled_queue = False
+            self._start(self._record, stream)
         return False
+
+    def watch_queue(self, stream: Any) -> None:
+        """Find out whether a stalled stream still finishes kernels, although its last one is far off.
+
+        An event can only be recorded behind all queued work. But the launch queue is bounded, so a launch that
+        blocks on the full queue returns as soon as the GPU takes work from it.
+        """
+        if not self._has_filled_queue and self._recorder is not None and not self._recorder.is_alive():
+            self._has_filled_queue = True
+            self._start(self._fill_queue, stream)
+
+    def has_advanced(self) -> bool:
+        """Return True once for each time that `watch_queue` has seen progress."""
+        if not self._has_advanced:
+            return False
+        self._has_advanced = self._has_filled_queue = False
+        return True
+
+    def _start(self, target: Callable[[Any], None], stream: Any) -> None:
+        self._recorder = threading.Thread(target=target, args=(stream,), name="keepstep-probe", daemon=True)
+        self._recorder.start()
+
+    def _fill_queue(self, stream: Any) -> None:
+        tolerate_graph_capture()
+        with contextlib.suppress(RuntimeError):  # the next query reports a failed device
+            torch.cuda.set_device(stream.device)
+            torch.cuda.set_stream(stream)
+            filler = torch.cuda.Event()
+            for _ in range(MAX_QUEUE_ENTRIES):
+                if torch.cuda.is_current_stream_capturing():
+                    return
+                began_s = clock.running_s()
+                filler.record(stream)
+                if clock.running_s() - began_s >= BLOCKED_LAUNCH_S:
+                    self._has_advanced = True
+                    return
 
     def _record(self, stream: Any) -> None:
         tolerate_graph_capture()
@@ -78,6 +119,7 @@ class StallWatch:
         self._activity: Hashable = None
         self._wait = RankWait()
         self._retryable_s = 0.0
+        self._timeouts: ScriptTimeoutsChanged | None = None
         self._probe = _StreamProbe()
         self._asker: threading.Thread | None = None
         self._stopped = threading.Event()
@@ -100,11 +142,18 @@ class StallWatch:
             while not self._stopped.is_set():
                 segment.uses_gpu = self._session.device_type == "cuda"
                 segment.heartbeat_ns = time.monotonic_ns()
+                self._report_timeouts()
                 self._publish()
                 self._stopped.wait(INTERVAL_S)
         finally:
             segment.heartbeat_ns = 0
             segment.wait = RankWait()
+
+    def _report_timeouts(self) -> None:
+        session = self._session
+        if session.joined and (timeouts := script_timeouts(session)) != self._timeouts:
+            self._timeouts = timeouts
+            session.link.send(timeouts)
 
     def _publish(self) -> None:
         segment = self._session.segment
@@ -146,7 +195,12 @@ class StallWatch:
         return WaitsFor.PEERS if self._has_open_call() else WaitsFor.NOTHING
 
     def _wait_on_gpu(self, fabric: NcclFabric) -> WaitsFor | None:
-        is_stream_stalled = self._probe.is_stalled(fabric.stream or torch.cuda.default_stream(fabric.device))
+        stream = fabric.stream or torch.cuda.default_stream(fabric.device)
+        is_stream_stalled = self._probe.is_stalled(stream)
+        if self._wait.waits_for is WaitsFor.KERNEL and self._wait.stalled_s >= FILL_QUEUE_AFTER_S:
+            if self._probe.has_advanced():
+                return WaitsFor.NOTHING
+            self._probe.watch_queue(stream)
         # A receive may be posted long before its send, so it counts only if it may be what holds up the stream.
         running = [work for work in fabric.running() if is_stream_stalled or not work.is_message]
         if running and running[0].reached.query():

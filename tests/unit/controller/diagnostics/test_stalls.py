@@ -13,7 +13,7 @@ import pytest
 from keepstep.controller.diagnostics import stalls
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
-from keepstep.core.events import NodeProgressed
+from keepstep.core.events import CollectiveStalled, NodeProgressed
 from keepstep.core.job.protection.protection_status import NO_COPY
 from keepstep.wire.messages import Answer
 from tests.support.waiting import wait_until_async
@@ -283,14 +283,21 @@ def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> Non
             "moves": [],
             "world_size": 3,
             "generation": 4,
+            "incidents": 0,
         }
+
+        def open_incident(event):
+            if isinstance(event, CollectiveStalled):
+                events.append(event)
+                job["incidents"] += 1
+
         detector = StallDetector(
             ask_all=nodes.ask_all,
             nodes=lambda: ["a", "b"],
             log_line=lambda *_: None,
-            fail=events.append,
+            fail=open_incident,
             hang_timeout_s=0 if condition == "disabled" else None,
-            snapshot=lambda: job,
+            snapshot=job.copy,
         )
         detector.on_event(progress(7))
         await wait_until_async(lambda: len(nodes.requests("positions")) >= 8)

@@ -103,10 +103,9 @@ def test_idle_phases_are_never_suspected(phase: str) -> None:
     assert watch(lambda t: idle_sample(phase=phase), 1000, paced(0.1)) == []
 
 
-def test_gap_between_samples_resets_detection() -> None:
-    machine = paced(0.1)
-    machine.step([idle_sample(state="T")], 0.1)
-    assert machine.step([idle_sample(state="T")], 3600.0) == []
+def test_second_stop_is_reported_without_waiting_for_the_repetition() -> None:
+    found = watch(lambda t: idle_sample(state="S" if 1 < t < 2 else "T"), 3)
+    assert [suspicion.since_s for suspicion in found] == [0, 2]
 
 
 def test_default_hang_timeout_is_ten_minutes() -> None:

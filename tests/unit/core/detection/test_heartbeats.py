@@ -9,7 +9,7 @@ import pytest
 
 from keepstep import clock
 from keepstep.core.detection.heartbeats import HeartbeatMonitor, heartbeat_s, progress_s
-from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
+from keepstep.core.events import HeartbeatMissed, HeartbeatResumed
 
 
 @dataclass(frozen=True)
@@ -43,15 +43,6 @@ def test_missed_heartbeat_is_repeated_every_second() -> None:
     found = watch_until(HeartbeatMonitor(), 4.5, a=0.0)
     silences = [event.silent_s for event in found if isinstance(event, HeartbeatMissed)]
     assert silences == pytest.approx([1.1, 2.1, 3.1, 4.1], abs=0.11)
-
-
-def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
-    watch = HeartbeatMonitor(doubt_s=0.3)
-    assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
-    assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [HeartbeatLate(node="a")]
-    assert isinstance(watch.step(agents_heard(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
-    assert watch.step(agents_heard(a=1.15, b=1.1), 1.2) == [HeartbeatResumed(node="a")]
-    assert watch_until(watch, 2.1, 1.3, a=1.15, b=1.6) == [HeartbeatLate(node="a")], "a second outage"
 
 
 def test_the_counted_part_of_a_controller_pause_misses_no_heartbeat() -> None:

@@ -23,7 +23,6 @@ FIRST = InterpreterSample(
         ({"heartbeat_ns": 2}, None),
         ({"state": "D"}, None),
         ({"state": "t"}, None),
-        ({"time_s": 600.0}, None),
     ],
 )
 def test_sign_of_work_stops_the_clock(change, blocked_s):

@@ -20,24 +20,23 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.state.incident import Incident
+from tests.unit.core.cluster import cluster
 from tests.unit.core.harness import of, report_failure, report_plan, started, training
 
 # ---- suspicions and failure reports --------------------------------------------------------------
 
 
 def test_a_stopped_rank_is_fenced_and_killed_with_its_evidence_kept() -> None:
-    job = training()
-    [kill] = of(
-        KillWorker,
-        job.send(WorkerSuspected(worker=2, reason="stopped for 0.6 s", evidence={"state": "T"})),
-    )
+    job = cluster({"a": 4}, world_size=3, shards="xxx")
+    job.send(WorkerSuspected(worker=2, reason="stopped for 0.6 s", evidence={"state": "T"}))
+    [kill] = of(KillWorker, job.advance_time(7.0))
     assert kill.worker == 2 and kill.grace_s == 0
     job.advance_time(0.02)
     assert job.generation.ranks == (0, 1, 3)
     job.die(2)
     job.resume_all(step=6)
     [closed] = job.persisted("incident_closed")
-    assert closed["cause"] == "suspicion" and closed["evidence"] == {"2": {"state": "T"}}
+    assert closed["cause"] == "suspicion" and closed["evidence"]["2"] == {"state": "T"}
 
 
 def test_failure_report_without_a_death_reconnects_the_same_workers() -> None:

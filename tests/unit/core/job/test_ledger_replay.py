@@ -75,8 +75,12 @@ def test_node_is_lost_if_its_agent_does_not_rejoin() -> None:
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
     again.send(AgentJoined(node="b", slots=1, workers=(1, 2)))
     again.send(WorkerIdle(worker=2, readiness="warm"))
-    again.advance_time(31)
-    assert again.generation.ranks == (2, 1) and "its agent did not reconnect within 30 s" in again.log_text()
+    again.advance_time(1800)
+    assert again.generation.ranks == (0, 1), "its rank may be alive, and has no known copy"
+    again.advance_time(6)
+    assert (
+        again.generation.ranks == (2, 1) and "its agent did not reconnect within 1800 s" in again.log_text()
+    )
 
 
 def test_job_that_finished_during_the_outage_exits_with_zero() -> None:

@@ -58,7 +58,7 @@ def test_unreachable_spare_node_gets_a_few_seconds_to_return():
         job.send(HeartbeatMissed(node="c", silent_s=1.0))
         answer(job, "silent")
 
-    train(job, 3, stay_silent)
+    train(job, 1, stay_silent)
     assert link_of(job, "c") == "silent"
     train(job, 3, stay_silent)
     assert link_of(job, "c") == "lost"

@@ -1,4 +1,4 @@
-"""Nodes are declared lost only on two independent signs, and replaced from other failure domains."""
+"""The evidence against nodes, and their replacement from other failure domains."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from keepstep.core.events import (
     AgentLost,
     Event,
     FailureReported,
-    HeartbeatLate,
     HeartbeatMissed,
     HeartbeatResumed,
     NodeProgressed,
     ProbeAnswered,
+    ScriptTimeoutsChanged,
     StateDescribed,
     StateReceived,
     Ticked,
@@ -37,7 +37,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.job.protection import placement
 from keepstep.core.state.nodes import natural_key
 from tests.support.work import lines_run
-from tests.unit.core.cluster import answer, cluster, place
+from tests.unit.core.cluster import answer, cluster, place, stay_silent
 from tests.unit.core.harness import Job, of
 
 RACKS = {"a": "r1", "b": "r2", "c": "r1", "d": "r2"}
@@ -126,8 +126,8 @@ def test_node_is_lost_if_its_agent_never_reconnects() -> None:
     answer(job, "refused")
     job.advance_time(29.9)
     assert job.generation.number == 0
-    job.advance_time(0.2)
-    assert job.generation.number == 1 and "did not reconnect within 30 s" in job.log_text()
+    job.advance_time(3.2)
+    assert job.generation.number == 1 and "did not reconnect within 33 s" in job.log_text()
 
 
 def test_job_ends_if_a_node_is_lost_after_the_last_step() -> None:
@@ -149,53 +149,37 @@ def test_silent_unreachable_node_is_lost() -> None:
     job.send(HeartbeatMissed(node="b", silent_s=1.0))
     probes = of(Probe, job.last)
     assert {(probe.by, probe.node, probe.peer) for probe in probes} == {("a", "b", "b:7"), ("c", "b", "b:7")}
-    answer(job, "silent")
-    job.advance_time(0.1)
+    stay_silent(job, "b", 6)
     assert job.generation.number == 1 and "a, c cannot reach it either" in job.log_text()
 
 
-def test_node_probed_in_advance_is_lost_at_the_heartbeat_timeout() -> None:
-    job = two_and_a_spare_node()
-    job.advance_time(10.0)
-    job.send(HeartbeatLate(node="b"))
-    answer(job, "silent")
-    job.advance_time(0.3)
-    assert job.generation.number == 0 and "node b" not in job.log_text(), "its heartbeat may still arrive"
-    job.send(HeartbeatMissed(node="b", silent_s=1.0))
-    job.advance_time(0.05)
-    assert job.generation.number == 1 and "a, c cannot reach it either" in job.log_text()
-
-
-@pytest.mark.parametrize("seconds", [3, 6])
 @pytest.mark.parametrize(
     ("nodes", "shards", "silent"),
     [("ab", "xx", "b"), ("abc", "xy", "b"), ("abcde", "xyy", "bc"), ("abc", "xx", "bc")],
     ids=["no spare", "the last copy", "a switch with both copies", "the controller's link"],
 )
-def test_node_that_cannot_be_replaced_at_once_outlasts_a_short_outage(
-    nodes: str, shards: str, silent: str, seconds: int
+def test_node_that_cannot_be_replaced_at_once_gets_the_scripts_timeout(
+    nodes: str, shards: str, silent: str
 ) -> None:
     job = cluster(dict.fromkeys(nodes, 1), world_size=len(shards), shards=shards)
-    for node in silent:
-        job.send(HeartbeatLate(node=node))
-    for second in range(1, seconds + 1):
-        for node in silent:
-            job.send(HeartbeatMissed(node=node, silent_s=float(second)))
-            answer(job, "silent")
-        job.advance_time(1.0)
-    assert ("node b is lost" in job.log_text()) == bool(job.persisted("incident")) == (seconds > 3)
+    job.send(ScriptTimeoutsChanged(worker=0, timeout_s=60.0))
+    stay_silent(job, silent, 58)
+    assert not job.persisted("incident")
+    stay_silent(job, silent, 2)
+    assert "node b is lost" in job.log_text()
+    assert job.machine.state.incident.evidence["suspicion"]["timed_out"]
 
 
 def test_probes_from_an_earlier_outage_are_ignored() -> None:
     job = two_and_a_spare_node()
     job.advance_time(10.0)
-    job.send(HeartbeatLate(node="b"))
-    answer(job, "silent")
-    job.advance_time(5.0)  # its heartbeats resumed meanwhile
+    stay_silent(job, "b", 1)
+    job.send(HeartbeatResumed(node="b"))
+    job.advance_time(5.0)
     job.send(HeartbeatMissed(node="b", silent_s=1.0))
     assert of(Probe, job.last)
-    job.advance_time(0.05)
-    assert job.generation.number == 0
+    job.advance_time(20.0)
+    assert job.generation.number == 0 and job.machine.state.suspicions.pending is None
 
 
 def test_silent_node_is_kept_if_any_probe_reaches_it() -> None:
@@ -255,7 +239,7 @@ def test_frozen_last_copy_is_kept_until_its_agent_dies_or_the_timeout(later: str
             answer(job, outcome)
             job.advance_time(0.25)
         assert (place(job, 1) != "b") == lost
-    assert job.log_text().count("node b is frozen") == 1
+    assert job.log_text().count("for node b, which does not respond") == 1
 
 
 def test_probes_without_results_do_not_lose_a_node() -> None:
@@ -279,10 +263,7 @@ def test_late_progress_reports_protect_a_silent_node_only_briefly() -> None:
     job = two_and_a_spare_node()
     job.send(HeartbeatMissed(node="b", silent_s=1.0))
     job.send(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
-    for silent_s in range(2, 8):
-        answer(job, "silent")
-        job.advance_time(1.0)
-        job.send(HeartbeatMissed(node="b", silent_s=float(silent_s)))
+    stay_silent(job, "b", 7)
     assert job.generation.number == 1
 
 
@@ -304,9 +285,7 @@ def test_failure_report_is_held_briefly_for_a_suspect_node() -> None:
 def test_replaced_workers_are_killed_when_their_node_rejoins() -> None:
     job = two_and_a_spare_node()
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.send(HeartbeatMissed(node="b", silent_s=1.0))
-    answer(job, "silent")
-    job.advance_time(0.1)
+    stay_silent(job, "b", 6)
     job.send(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
     assert {kill.worker for kill in of(KillWorker, job.last)} >= set(old)
     for worker in old:
@@ -319,9 +298,7 @@ def test_replaced_workers_are_killed_when_their_node_rejoins() -> None:
 
 def test_lost_node_must_rejoin_when_its_heartbeats_resume() -> None:
     job = two_and_a_spare_node()
-    job.send(HeartbeatMissed(node="b", silent_s=1.0))
-    answer(job, "silent")
-    job.advance_time(0.1)
+    stay_silent(job, "b", 6)
     job.send(HeartbeatResumed(node="b"))
     assert [drop.node for drop in of(DropAgent, job.last)] == ["b"]
     job.send(HeartbeatResumed(node="a"))
@@ -371,8 +348,7 @@ def test_partition_after_an_agent_died_is_detected() -> None:
     job.advance_time(3.0)
     asked = len(of(Probe, job.past))
     assert asked >= 6  # two nodes probe it every second
-    answer(job, "silent")
-    job.advance_time(0.5)
+    stay_silent(job, "b", 4)
     assert job.generation.number == 1
 
 

@@ -389,7 +389,8 @@ def test_a_stopped_worker_or_a_failed_device_is_replaced_only_if_its_mirror_cove
         job = covered(THREE, "xy")
         report(job, 0, failure)
         job.send(event)
-        assert bool(of(KillWorker, job.last)) == (not failure), job.log_text()
+        job.advance_time(7.0)
+        assert bool(of(KillWorker, job.past)) == (not failure), job.log_text()
 
 
 @pytest.mark.parametrize("failure", ["", "unreachable"])

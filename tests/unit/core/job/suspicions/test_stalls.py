@@ -5,8 +5,16 @@ from __future__ import annotations
 import pytest
 
 from keepstep.core.actions import EndJob
-from keepstep.core.events import Progressed, RanksStalled
+from keepstep.core.events import (
+    CollectiveStalled,
+    HeartbeatResumed,
+    Progressed,
+    RanksStalled,
+    ScriptTimeoutsChanged,
+)
+from keepstep.core.timeouts import Workload
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from tests.unit.core.cluster import cluster, stay_silent
 from tests.unit.core.harness import of, report_failure, report_plan, training
 from tests.unit.core.transparent_job import kill_rank, killed, replace_killed, wait_for_ranks, with_shards
 
@@ -82,10 +90,69 @@ def test_stall_that_ended_by_itself_raises_the_limit():
     assert killed(job) == [0]
 
 
-def test_hang_timeout_reconnects_ranks_that_are_all_blocked():
-    job = with_shards("ab")
-    stall(job, in_collective_s={0: 600.0}, holding_gil_s={1: 600.0})
+@pytest.mark.parametrize(("config", "limit_s"), [({}, 7200.0), ({"hang_timeout_s": 600.0}, 600.0)])
+def test_timeout_reconnects_ranks_that_are_all_blocked(config, limit_s):
+    job = with_shards("ab", **config)
+    job.send(ScriptTimeoutsChanged(worker=0, timeout_s=7200.0))
+    stall(job, in_collective_s={0: limit_s - 1}, holding_gil_s={1: limit_s - 1})
+    assert job.generation.number == 0
+    stall(job, in_collective_s={0: limit_s + 1}, holding_gil_s={1: limit_s + 1})
     assert job.generation.number == 1 and "all ranks are blocked" in job.log_text()
+
+
+@pytest.mark.parametrize(
+    ("config", "startup_s", "limit_s"),
+    [({}, 10.0, 37.0), ({}, 200.0, 200.0), ({"stall_timeout_s": 5.0}, 200.0, 5.0)],
+)
+def test_stalled_gpu_gets_the_time_of_a_recovery_and_of_nccls_retries(config, startup_s, limit_s):
+    job = with_shards("aa", **config)
+    job.machine.state.protection.replicas.workload = Workload(startup_s=startup_s)
+    job.send(ScriptTimeoutsChanged(worker=0, timeout_s=600.0, nccl_retries_s=37.0))
+    stall(job, in_kernel_s={1: limit_s - 1})
+    assert not killed(job)
+    assert job.machine.snapshot()["awaited"]["for"] == "the GPU of rank 1: worker 1"
+    stall(job, in_kernel_s={1: limit_s + 1})
+    assert killed(job) == [1]
+
+
+def test_stalled_gpu_is_no_hardware_failure():
+    job = with_shards("aa")
+    job.machine.state.members.keep_nodes_whole()
+    stall(job, in_kernel_s={1: 31.0})
+    assert job.machine.state.incident.cause == "suspicion"
+    assert not job.machine.state.node_groups.avoided_until_s
+
+
+def test_kernel_that_is_long_again_refutes_the_suspicion():
+    job = with_shards("aa")
+    stall(job, in_kernel_s={1: 31.0})
+    replace_killed(job)
+    for waited_s, refutations in [(3.0, 0), (20.0, 1), (25.0, 1)]:
+        stall(job, in_kernel_s={2: waited_s})
+        assert [note.get("about") for note in job.persisted("note")].count("suspicion_refuted") == refutations
+
+
+@pytest.mark.parametrize(
+    ("config", "retries_s", "limit_s"),
+    [({}, 0.0, 15.0), ({}, 37.0, 37.0), ({"collective_timeout_s": 2.0}, 37.0, 2.0)],
+)
+def test_stuck_collective_is_repeated_after_nccls_retries(config, retries_s, limit_s):
+    job = with_shards("aa", **config)
+    job.send(ScriptTimeoutsChanged(worker=0, timeout_s=600.0, nccl_retries_s=retries_s))
+    for stalled_s in (limit_s - 0.5, limit_s + 0.5):
+        assert job.generation.number == 0
+        job.send(CollectiveStalled(worker=0, generation=0, reason="stuck", stalled_s=stalled_s))
+        job.advance_time(0.2)
+    assert job.generation.number == 1
+    assert job.machine.state.incident.evidence["suspicion"]["symptom"] == "stalled"
+
+
+def test_outage_does_not_count_toward_a_stall():
+    job = cluster({"a": 1, "b": 1}, world_size=2, shards="xx")
+    stay_silent(job, "b", 40)
+    job.send(HeartbeatResumed(node="b"))
+    job.send(CollectiveStalled(worker=0, generation=0, reason="stuck", stalled_s=41.0))
+    assert not job.persisted("incident")
 
 
 def test_one_of_the_blocked_replicas_stays():
