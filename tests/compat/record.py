@@ -27,6 +27,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 TIMEOUT_S = 1800
 COMMIT_FILE = "commit.txt"
+EXCLUSIONS_FILE = "exclusions.tar.gz"
 RECORDS = ("interface.txt", "*.tar.gz", "resumed-*.json", COMMIT_FILE, OUTCOMES_FILE, TEMPLATES_FILE)
 PRIVATE_FILES = ("token*", "controller.json", "dashboard.port", "kernel.txt", "stacks.txt")
 # Arguments: the scratch directory, Python's prefix, its site-packages, its name, and then the command.
@@ -41,6 +42,14 @@ ip link set lo up
 cd /srv/example
 shift 4
 exec env -i PATH=/srv/venv/bin:/usr/bin:/bin PYTHONPATH=/srv/keepstep HOME=/srv LANG=C.UTF-8 python "$@"
+"""
+_WRITE_EXCLUSIONS = """
+from dataclasses import replace
+from pathlib import Path
+from keepstep.ledger.exclusions import ExclusionRecord, new_exclusion
+record = ExclusionRecord(Path("excluded-nodes"))
+record.write(replace(new_exclusion("faulty", "Xid 79", "example", manual=False), seen_down=True))
+record.write(new_exclusion("drained", "maintenance", "example", manual=True))
 """
 
 
@@ -70,6 +79,9 @@ def record(commit: str, release: Path, scratch: Path) -> None:
     inputs = list(work.iterdir())
     if is_new:
         _record_jobs(scratch, work)
+    if version_of(release) >= [0, 5, 0] and not (work / EXCLUSIONS_FILE).exists():
+        subprocess.run(_python(scratch, "-c", _WRITE_EXCLUSIONS), check=True, timeout=TIMEOUT_S)
+        pack(work / EXCLUSIONS_FILE, ["excluded-nodes"], private=[])
     _run(scratch, "/srv/command_lines.py")
     (work / COMMIT_FILE).write_text(f"{commit}\n")
     release.mkdir(exist_ok=True)

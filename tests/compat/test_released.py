@@ -7,6 +7,7 @@ import secrets
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 
 from keepstep.client.step_reports import read_reports
 from keepstep.controller import verify_ledger
+from keepstep.ledger.exclusions import ExclusionRecord
 from tests.compat import interface
 from tests.compat.interface import cli
 from tests.compat.record import releases
@@ -74,6 +76,20 @@ def test_released_transparent_run_directories_open() -> None:
 @since_0_2_0
 def test_released_topology_files_declare_the_same_network() -> None:
     assert_nothing_removed("topology", interface.topologies())
+
+
+@pytest.mark.parametrize("_in_a_copy", RELEASES[RELEASES.index("v0_5_0") :], indirect=True)
+def test_released_exclusions_apply_until_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = ExclusionRecord(Path("excluded-nodes"))
+    stored = json.loads(Path("excluded-nodes/drained.json").read_text())
+    monkeypatch.setattr(time, "time", lambda: stored["since_s"])
+    found = record.read(warn=pytest.fail)
+    assert {node: (entry.reason, entry.manual, entry.seen_down) for node, entry in found.items()} == {
+        "faulty": ("Xid 79", False, True),
+        "drained": ("maintenance", True, False),
+    }
+    monkeypatch.setattr(time, "time", lambda: stored["until_s"])
+    assert record.read(warn=pytest.fail) == {}
 
 
 def test_released_ledger_verifies() -> None:
