@@ -6,7 +6,6 @@ import atexit
 import functools
 import json
 import os
-import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
@@ -41,6 +40,7 @@ from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
+from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.startup.group_setup import group_setup
 
@@ -97,7 +97,7 @@ class GroupFactory:
         self._reducers = Reducers()
         self._state: tuple[Any, bytes] = (None, b"")
         self._store = ScriptStore(self._store_connection, issuer.results)
-        self._store_connections = threading.local()
+        self._store_connections = ThreadLocal()
         self._kept: list[LoggedGroup] = []  # C++ code may outlive the script's references
         self._is_installed = False
 

@@ -43,6 +43,7 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattened
 from keepstep.worker.process import overhead
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -533,7 +534,7 @@ def _one_work(works: list[Any]) -> Any:
     return works[0] if len(works) == 1 else BatchWork(works)
 
 
-class _ThreadRole(threading.local):
+class _ThreadRole(ThreadLocal):
     """Who started the calling thread.
 
     Attributes:
@@ -542,6 +543,7 @@ class _ThreadRole(threading.local):
     """
 
     def __init__(self) -> None:
+        super().__init__()
         thread = threading.current_thread()
         self.trains = thread is threading.main_thread() or isinstance(thread, threading._DummyThread)
         self.is_scripts = not (self.trains or thread.name.startswith("keepstep-"))

@@ -39,6 +39,7 @@ from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
+from keepstep.worker.process.forked_children import ThreadLocal
 
 # Caches and locks do not depend on how often they are written, and trackers continue their own files.
 _IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents|/joblib_memmapping_folder_")
@@ -47,7 +48,7 @@ _MAX_COMMAND_CHARS = 200
 _NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}
 
 
-class _Suspension(threading.local):
+class _Suspension(ThreadLocal):
     """Lets one thread's calls through: those inside an intercepted call, and Keepstep's own."""
 
     depth = 0

@@ -20,6 +20,7 @@ from typing import Any
 from keepstep import clock
 from keepstep.patching.patches import Patches
 from keepstep.transparent import notices
+from keepstep.worker.process.forked_children import ThreadLocal
 
 MAX_ALLOWANCE_S = 2.0
 ALLOWANCE_SHARE = 0.02  # of the job's time
@@ -82,7 +83,7 @@ class ExecutorTask:
     is_in_segment: bool
 
 
-class _RunningTask(threading.local):
+class _RunningTask(ThreadLocal):
     task: ExecutorTask | None = None
 
 

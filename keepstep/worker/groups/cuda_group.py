@@ -25,10 +25,11 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_work import Communicators, DeviceWork, PlainEvent, current_stream
-from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, keep_in_forks, set_backend_timeout
+from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, set_backend_timeout
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.work import outputs_of
 from keepstep.worker.process.devices import without_error_handling
+from keepstep.worker.process.forked_children import keep_in_forks
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "

@@ -29,7 +29,6 @@ import select
 import socket
 import threading
 import time
-import weakref
 from array import array
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -41,6 +40,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.worker.process.forked_children import keep_in_forks
 from keepstep.worker.process.priority import batch_threads
 from keepstep.worker.process.torch_internals import BEFORE_2_13
 
@@ -51,17 +51,6 @@ OPERATION_TIMEOUT = timedelta(days=7)
 HOLD_S = 5.0
 POLL_S = 0.005
 _TCP_BYTE_COUNTS = slice(120, 136)  # tcpi_bytes_acked and tcpi_bytes_received in struct tcp_info
-
-# The destructors of devices and groups join their threads. A forked child (a DataLoader worker) inherits the
-# objects without the threads, so it must never free them, even by garbage collection.
-_with_threads: weakref.WeakSet[Any] = weakref.WeakSet()
-_kept_in_child: list[Any] = []
-os.register_at_fork(before=lambda: _kept_in_child.extend(_with_threads), after_in_parent=_kept_in_child.clear)
-
-
-def keep_in_forks(owner: object) -> None:
-    """Keep forked children from freeing `owner`, whose destructor joins threads."""
-    _with_threads.add(owner)
 
 
 def _descriptors() -> Iterator[tuple[int, int]]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import threading
+import os
 import time
 from collections import deque
 from collections.abc import Callable
@@ -24,6 +24,7 @@ import torch
 
 from keepstep.wire.memory.shared_memory import OverheadCause, WorkerSegment
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.forked_children import ThreadLocal, never_free
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,10 +43,11 @@ class _Step(NamedTuple):
     intervals: list[_Interval]
 
 
-class _OpenSections(threading.local):
+class _OpenSections(ThreadLocal):
     """A thread's open sections, innermost last, and when the innermost cause last changed."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.causes: list[OverheadCause | None] = [None]
         self.since: _Instant | None = None
 
@@ -71,6 +73,11 @@ class OverheadMeter:
         intervals.append((ended_cause, began, now))
         if len(intervals) > MAX_INTERVALS:
             self._intervals = None
+
+    def stop_in_child(self) -> None:
+        """Stop measuring in a forked child, which must not destroy the events."""
+        never_free(self.open.since, self._intervals)
+        self._intervals = None
 
     def count_collective(self, spent_ns: int) -> None:
         """Charge host time to the step's collectives."""
@@ -154,6 +161,7 @@ class TimedSection:
 
 
 _meter = OverheadMeter()
+os.register_at_fork(after_in_child=_meter.stop_in_child)
 end_step = _meter.end_step
 count_collective = _meter.count_collective
 

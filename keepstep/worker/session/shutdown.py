@@ -106,6 +106,9 @@ class ExitHooks:
     def _on_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
+        if os.getpid() != self._pid:
+            self._previous_hook(kind, error, trace)
+            return
         # torch's hook, which calls this one, buffers stderr. That output would be lost if the process exited
         # here.
         with contextlib.redirect_stderr(sys.__stderr__):
@@ -270,6 +273,9 @@ class ExitHooks:
         )
 
     def _on_exit(self) -> None:
+        # A forked child shares the rank's connections, and must not report its end or abort its groups.
+        if os.getpid() != self._pid:
+            return
         session = self._session
         if not (self._failed or self._progress.final_barriers or session.released) and session.live:
             self._ended_early()

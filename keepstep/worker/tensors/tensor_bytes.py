@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.tensors.device_budget import budget_of, budgeted_contiguous
 from keepstep.worker.tensors.tensors import version
 from keepstep.worker.tensors.value_format import VIEW_BYTES, Segment
@@ -51,8 +51,9 @@ class StartedCopy:
         return [found[id(one)] for one in tensors] if found.keys() >= set(map(id, tensors)) else None
 
 
-class _ReadAhead(threading.local):
+class _ReadAhead(ThreadLocal):
     def __init__(self) -> None:
+        super().__init__()
         self.tensors: list[Tensor] = []
         self.data: dict[int, Segment] = {}  # by id
         self.finished: StartedCopy | None = None

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
-import threading
 import weakref
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -17,6 +16,7 @@ from keepstep.patching.declarations import locate
 from keepstep.patching.patches import Patches
 from keepstep.transparent.external.api import ExternalResource, SilencedCall
 from keepstep.transparent.integrations.tensorboard.event_file import EventFile, EventFormat
+from keepstep.worker.process.forked_children import ThreadLocal
 
 _MAX_EMPTY_FILE_BYTES = 100  # a file starts with a record of its version
 
@@ -53,7 +53,7 @@ class TensorBoard(ExternalResource):
         self._format = EventFormat(
             module.event_pb2.Event.FromString, getattr(*locate(self._checksum)), self._keeps_open
         )
-        self._opening = threading.local()  # `obj` is the writer whose constructor is running
+        self._opening = ThreadLocal()  # `obj` is the writer whose constructor is running
         self._construct, self._signature = cls.__init__, inspect.signature(cls.__init__)
         self._writers: weakref.WeakKeyDictionary[Any, _Writer] = weakref.WeakKeyDictionary()
         patches.function(module, "RecordWriter", self._record_writer)

@@ -20,6 +20,7 @@ from torch.jit._builtins import _find_builtin, _register_builtin
 
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
+from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.process.uncompiled import never_compile
 
 _OPERATORS = "setitem iadd isub imul itruediv ifloordiv imod ipow iand ior ixor ilshift irshift"
@@ -114,7 +115,7 @@ def install() -> None:
         if name.startswith("_foreach_") and name.endswith("_"):
             torch_patches.assign(torch, name, _announcing(getattr(torch, name)))
     torch_patches.on_import({"torch._dynamo.variables.tensor": _show_originals})
-    os.register_at_fork(after_in_child=_guarded.clear)
+    os.register_at_fork(after_in_child=_unguard_in_child)
     atexit.register(_guarded.clear)
 
 
@@ -126,3 +127,8 @@ def uninstall() -> None:
     """
     _guarded.clear()
     _method_patches.remove()
+
+
+def _unguard_in_child() -> None:
+    never_free(*_guarded.values())
+    _guarded.clear()
