@@ -21,7 +21,8 @@ class LocalStore:
 
     def client(self) -> AgentStore:
         client = AgentStore("g0/")
-        client._poll = lambda event, timeout_s: event == select.POLLIN  # each reply is there at once
+        # Each reply is there at once.
+        client._connection._poll = lambda event, timeout_s: event == select.POLLIN
         client.connect(lambda register: register(_Socket(self)))
         return client
 

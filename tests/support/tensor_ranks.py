@@ -34,6 +34,8 @@ SMALL, LARGE = 8, 1030  # widths of a model that is always copied, and of one th
 class Store(dict):
     """The part of `AgentStore` that `TensorState` uses."""
 
+    reconnects = 0
+
     def set(self, key: str, value: bytes | str) -> None:
         self[key] = value.encode() if isinstance(value, str) else value
 

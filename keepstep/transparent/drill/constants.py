@@ -26,17 +26,17 @@ class SharedConstants:
 
     def __init__(self, session: Session, rank: int) -> None:
         self._session, self._rank = session, rank
-        self._generation: int | None = None
+        self._published_in: tuple[int | None, int] | None = None
         self._errors = StoreErrorGuard(session, "drills cannot compare constants with a replica's")
 
     def publish(self, record: CommitRecord) -> None:
-        """Put the fingerprints into the store, once for each generation."""
+        """Put the fingerprints into the store, once for each generation and agent."""
         session = self._session
         generation, store = session.generation_number, session.store
-        if generation != self._generation and store is not None:
+        if store is not None and (generation, store.reconnects) != self._published_in:
             with self._errors.using(store):
                 store.set(_key(self._rank), json.dumps([row.fingerprint for row in _outside(record)]))
-                self._generation = generation
+                self._published_in = (generation, store.reconnects)
 
     def private(self, record: CommitRecord, holders: Sequence[int]) -> set[str] | None:
         """Return the fingerprints that no replica among `holders` has, or None if that is not known yet."""

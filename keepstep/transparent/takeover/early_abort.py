@@ -190,7 +190,7 @@ class EarlyAbort:
         survivors = len(set(generation.members).intersection(old.ranks))
         # The recovery thread may be blocked before it has opened this generation's store.
         with contextlib.closing(AgentStore(f"g{generation.number}/")) as store:
-            store.connect(session.directory.dial_store(generation))
+            store.connect(session.directory.dial_store(generation), may_reconnect=lambda: False)
             store.set(_REQUEST_KEY, "1")
             self._consent(generation, store)
             while store.add(_consents_key(old), 0) < survivors:

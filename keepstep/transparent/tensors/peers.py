@@ -72,6 +72,7 @@ class Peers:
         self._summary_errors = StoreErrorGuard(session, "snapshots are not compared with a replica's")
         self._updates_with_sets = 0
         self._published: tuple[AgentStore, int] | None = None
+        self._reconnects = 0  # of the store, at the previous comparison
         self._store_since: tuple[AgentStore | None, int] = (None, 0)  # and the step of its first commit point
 
     @property
@@ -255,10 +256,12 @@ class Peers:
             return None
         with self._summary_errors.using(store):
             summary = json.loads(store.get(key)) if store.check([key]) else None
+            may_be_lost = store.reconnects != self._reconnects
+            self._reconnects = store.reconnects
             if summary is not None and summary["step"] == step:
                 return (neighbor, summary) if len(summary) > 1 else None  # else it has skipped its capture
             # In a generation's first step, the replica may have announced to the previous one.
-            if step > self._store_since[1]:
+            if step > self._store_since[1] and not may_be_lost:
                 return (neighbor, None)
         return None
 

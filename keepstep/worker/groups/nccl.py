@@ -99,18 +99,17 @@ class NcclFabric(GlooFabric):
         """
         size = len(ranks)
 
-        def connect_gloo(current: AgentStore) -> dist.ProcessGroup:
+        def connect_gloo() -> dist.ProcessGroup:
             self._connecting_gloo.add(name)
             try:
-                with current.connecting(name, size) as prefixed:
+                with store.connecting(name, size) as prefixed:
                     return self.connect(prefixed, rank, size, connect_timeout_s)
             finally:
                 self._connecting_gloo.discard(name)
 
         def connect_gloo_late(arrival_timeout_s: float) -> dist.ProcessGroup:
-            current = store.reconnected()
-            current.meet({f"{name}/first-use/gloo": size}, arrival_timeout_s, self.check, discard=True)
-            return connect_gloo(current)
+            store.meet({f"{name}/first-use/gloo": size}, arrival_timeout_s, self.check, discard=True)
+            return connect_gloo()
 
         def meet(counts: Mapping[str, int], timeout_s: float) -> None:
             keys = {f"{name}/first-use/{key}": count for key, count in counts.items()}
@@ -122,7 +121,7 @@ class NcclFabric(GlooFabric):
             assert isinstance(world, dist.ProcessGroup)
             gloo = LateGlooGroup(self, world, name, ranks, connect_gloo_late)
         else:
-            gloo = connect_gloo(store)
+            gloo = connect_gloo()
         return self.add_nccl(gloo, request or NcclRequest(), store.of_group(name, size), meet)
 
     def add_nccl(

@@ -15,13 +15,13 @@ import select
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 
+from keepstep import clock
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire import codec
 from keepstep.wire.messages import StoreReply, StoreRequest
@@ -34,6 +34,11 @@ _REPLY_MARGIN_S = 10.0  # beyond the timeout that the agent applies
 _CHECK_INTERVAL_S = 0.1
 _IDLE_INTERVAL_S = 5.0  # without a check, since a reply or an abort wakes the thread
 _TURN_TIMEOUT_S = 5.0
+_REDIAL_INTERVAL_S = 0.25
+# A silent agent makes each attempt slow. Requests then fail at once for this multiple of the time that it took.
+_RETRY_FACTOR = 20
+_MAX_RETRY_S = 1800.0
+_ABORTED = "the store of this generation was aborted"
 
 _Dial = Callable[[Callable[[socket.socket], None]], socket.socket]
 
@@ -42,66 +47,52 @@ class StoreAborted(ProtectionError):  # noqa: N818 - reads better at the call si
     """The store was aborted, or its agent is unreachable."""
 
 
-class AgentStore(dist.Store):
-    """A key-value store on an agent. Raises `StoreAborted` after `abort()` or a disconnect, and TimeoutError.
+class _Disconnected(StoreAborted):
+    """The request failed with its connection, and was not rejected by the agent."""
 
-    Connecting is a separate step, so that another thread can get a reference first and abort the attempt.
+
+class _StoreConnection:
+    """One socket to the store's agent, shared by all threads. Once it has failed, it stays failed.
+
+    Attributes:
+        retry_at_s: Before this time of `clock`, another connection is not worth a step's delay.
     """
 
-    def __init__(self, prefix: str) -> None:
-        super().__init__()
-        self._prefix = prefix
-        self._timeout_s = DEFAULT_TIMEOUT_S
-        self._requests = itertools.count(1)
+    def __init__(self) -> None:
+        self.retry_at_s = 0.0
         self._lock = threading.Lock()  # guards the socket's I/O: TLS cannot read and write at the same time
         self._replied = threading.Condition()  # guards the next two
         self._replies: dict[int, StoreReply | None] = {}  # by the number of each pending request
         self._reader: object | None = None  # the request whose thread reads the socket
         self._aborted = False
         self._lost_reason: str | None = None
-        self._dial: _Dial | None = None
-        self._successors: list[AgentStore] = []  # torch's C++ side does not keep them alive
-        self._successor_lock = threading.Lock()
         self._socket_lock = threading.Lock()  # guards which socket an abort shuts down
         self._socket: socket.socket | None = None
-        self._addresses: dict[str, GlooAddresses] = {}  # of the connecting gloo groups, by key prefix
-        self._numbering = threading.Lock()
 
-    def connect(self, dial: _Dial) -> None:
-        """Connect using `dial`, which registers its socket before blocking. Raises `StoreAborted`."""
+    def open(self, dial: _Dial) -> None:
+        began_s = clock.running_s()
         with self._lock:
-            self._dial = dial
             try:
                 dial(self._set_socket)
             except (OSError, KeepstepError) as error:
+                self._postpone_retry(clock.running_s() - began_s)
                 raise self._lose(f"the generation's store cannot be reached: {error}") from error
 
-    def reconnected(self) -> AgentStore:
-        """Return this store, or another client if the agent has closed the connection. Raises `StoreAborted`.
-
-        A generation outlives the restart of an agent, but its keys do not. So this only suits a new exchange.
-        """
-        with self._successor_lock:
-            current = (self, *self._successors)[-1]
-            with contextlib.suppress(StoreAborted):
-                if not current._poll(select.POLLRDHUP, 0.0):
-                    return current
-            with self._socket_lock:
-                if self._aborted or self._dial is None:
-                    raise StoreAborted("the store of this generation was aborted")
-                successor = AgentStore(self._prefix)
-                self._successors.append(successor)
-            successor.connect(self._dial)
-            return successor
+    def is_broken(self) -> bool:
+        """Return whether a request has failed, or the agent has closed its end."""
+        try:
+            return self._poll(select.POLLRDHUP, 0.0)
+        except StoreAborted:
+            return True
 
     def _set_socket(self, sock: socket.socket) -> None:
         with self._socket_lock:
             if self._aborted:
-                raise StoreAborted("the store of this generation was aborted")
+                raise StoreAborted(_ABORTED)
             self._socket = sock
 
     def abort(self) -> None:
-        """Abort the store permanently, and unblock all threads that wait for a request or the connection."""
+        """Unblock all threads that wait for a request or the connection."""
         with self._socket_lock:
             self._aborted = True
             if self._socket is not None:
@@ -109,8 +100,6 @@ class AgentStore(dist.Store):
                     socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # below TLS, from any thread
                 except OSError:
                     pass
-        for successor in self._successors:
-            successor.abort()
 
     def close(self) -> None:
         """Abort the connection and close its descriptor."""
@@ -120,27 +109,10 @@ class AgentStore(dist.Store):
         with self._lock:
             if self._socket is not None:
                 self._socket.close()
-        for successor in self._successors:
-            successor.close()
-
-    # ---- requests -------------------------------------------------------------------------------
-
-    def _request(self, op: str, keys: Sequence[str], **fields: Any) -> StoreReply:
-        with self._pending(op, keys, **fields) as request:
-            return self._await_reply(request, None)
 
     @contextlib.contextmanager
-    def _pending(
-        self, op: Any, keys: Sequence[str], *, timeout_s: float | None = None, **fields: Any
-    ) -> Iterator[StoreRequest]:
+    def pending(self, request: StoreRequest) -> Iterator[StoreRequest]:
         """Send a request. A reply that arrives after the block is dropped."""
-        request = StoreRequest(
-            request=next(self._requests),
-            op=op,
-            keys=tuple(self._prefix + key for key in keys),
-            timeout_s=self._timeout_s if timeout_s is None else timeout_s,
-            **fields,
-        )
         try:
             self._replies[request.request] = None
             with self._lock:
@@ -158,25 +130,18 @@ class AgentStore(dist.Store):
                     self._reader = None
                     self._replied.notify_all()
 
-    def _await_reply(self, request: StoreRequest, check: Callable[[], None] | None) -> StoreReply:
+    def await_reply(self, request: StoreRequest, check: Callable[[], None] | None) -> StoreReply:
+        """Wait for the reply to a pending request. `check` is called regularly, and raises to end the wait."""
         interval_s = _IDLE_INTERVAL_S if check is None else _CHECK_INTERVAL_S
-        # Counting intervals leaves out the time in which this process was paused.
-        remaining_s = request.timeout_s + _REPLY_MARGIN_S
+        deadline_s = clock.running_s() + request.timeout_s + _REPLY_MARGIN_S
         while (reply := self._replies[request.request]) is None:
             if check is not None:
                 check()
-            if remaining_s <= 0:
+            if clock.running_s() >= deadline_s:
+                self._postpone_retry(request.timeout_s + _REPLY_MARGIN_S)
                 raise self._lose("the store's connection broke: timed out")
-            began_s = time.monotonic()
             self._read_or_wait(request, interval_s)
-            remaining_s -= min(time.monotonic() - began_s, interval_s)
-        if reply.ok:
-            return reply
-        keys = ", ".join(key.removeprefix(self._prefix) for key in request.keys)
-        if reply.detail == "timeout":
-            missing = f"{keys}{reply.number}" if request.op == "gather" else keys
-            raise TimeoutError(f"{request.op} {missing}: timed out after {request.timeout_s:.1f} s")
-        raise StoreAborted(f"{request.op} {keys}: {reply.detail}")
+        return reply
 
     def _read_or_wait(self, request: StoreRequest, limit_s: float) -> None:
         """Read one reply, or wait for the thread that is doing so. Returns after `limit_s` without one."""
@@ -220,13 +185,107 @@ class AgentStore(dist.Store):
 
     def _open_socket(self) -> socket.socket:
         if self._aborted or self._lost_reason is not None or self._socket is None:
-            raise StoreAborted(self._lost_reason or "the store of this generation was aborted")
+            raise _Disconnected(self._lost_reason or _ABORTED)
         return self._socket
 
     def _lose(self, reason: str) -> StoreAborted:
         """Give up the connection, and return the error to raise."""
         self._lost_reason = reason
-        return StoreAborted(reason)
+        return _Disconnected(reason)
+
+    def _postpone_retry(self, wasted_s: float) -> None:
+        self.retry_at_s = clock.running_s() + min(_RETRY_FACTOR * wasted_s, _MAX_RETRY_S)
+
+
+class AgentStore(dist.Store):
+    """A key-value store on an agent. Raises `StoreAborted` after `abort()` or without an agent, and TimeoutError.
+
+    Connecting is a separate step, so that another thread can get a reference first and abort the attempt.
+
+    A generation outlives the restart of an agent, so each request replaces a broken connection. Only `meet` waits
+    for the new agent. That agent has none of the earlier keys.
+
+    Attributes:
+        reconnects: Counts the attempts. A missing key means that nobody has set it only while this is unchanged.
+    """
+
+    def __init__(self, prefix: str) -> None:
+        super().__init__()
+        self.reconnects = 0
+        self._prefix = prefix
+        self._timeout_s = DEFAULT_TIMEOUT_S
+        self._requests = itertools.count(1)
+        self._aborted = threading.Event()
+        self._dial: _Dial | None = None
+        self._may_reconnect: Callable[[], bool] = lambda: False
+        self._dialing = threading.Lock()
+        self._connection = _StoreConnection()
+        self._addresses: dict[str, GlooAddresses] = {}  # of the connecting gloo groups, by key prefix
+        self._numbering = threading.Lock()
+
+    def connect(self, dial: _Dial, may_reconnect: Callable[[], bool] = lambda: True) -> None:
+        """Connect using `dial`, which registers its socket before blocking. Raises `StoreAborted`.
+
+        Args:
+            may_reconnect: Returns False while lost keys must be an error, as in a recovery.
+        """
+        with self._dialing:
+            self._dial = dial
+            self._may_reconnect = may_reconnect
+            self._connection.open(dial)
+
+    def abort(self) -> None:
+        """Abort the store permanently, and unblock all threads that wait for a request or the connection."""
+        self._aborted.set()
+        self._connection.abort()
+
+    def close(self) -> None:
+        """Abort the connection and close its descriptor."""
+        self.abort()
+        self._connection.close()
+
+    def _current_connection(self, *, is_needed: bool = False) -> _StoreConnection:
+        """Return the connection, after replacing a broken one. With `is_needed`, earlier failures do not delay that."""
+        with self._dialing:
+            old = self._connection
+            is_due = is_needed or clock.running_s() >= old.retry_at_s
+            if self._dial is not None and old.is_broken() and is_due and self._may_reconnect():
+                old.close()
+                self._connection = _StoreConnection()
+                # An abort after this check finds the new connection.
+                if self._aborted.is_set():
+                    raise StoreAborted(_ABORTED)
+                self.reconnects += 1
+                self._connection.open(self._dial)
+            return self._connection
+
+    # ---- requests -------------------------------------------------------------------------------
+
+    def _request(self, op: str, keys: Sequence[str], **fields: Any) -> StoreReply:
+        connection = self._current_connection()
+        with connection.pending(self._new_request(op, keys, **fields)) as request:
+            return self._accepted(request, connection.await_reply(request, None))
+
+    def _new_request(
+        self, op: Any, keys: Sequence[str], *, timeout_s: float | None = None, **fields: Any
+    ) -> StoreRequest:
+        return StoreRequest(
+            request=next(self._requests),
+            op=op,
+            keys=tuple(self._prefix + key for key in keys),
+            timeout_s=self._timeout_s if timeout_s is None else timeout_s,
+            **fields,
+        )
+
+    def _accepted(self, request: StoreRequest, reply: StoreReply) -> StoreReply:
+        """Return the reply, or raise its error."""
+        if reply.ok:
+            return reply
+        keys = ", ".join(key.removeprefix(self._prefix) for key in request.keys)
+        if reply.detail == "timeout":
+            missing = f"{keys}{reply.number}" if request.op == "gather" else keys
+            raise TimeoutError(f"{request.op} {missing}: timed out after {request.timeout_s:.1f} s")
+        raise StoreAborted(f"{request.op} {keys}: {reply.detail}")
 
     def _addresses_of(self, keys: Sequence[str]) -> GlooAddresses | None:
         addresses = self._addresses.get(keys[0].rpartition("/")[0] + "/") if keys else None
@@ -296,20 +355,38 @@ class AgentStore(dist.Store):
     ) -> None:
         """Arrive at all keys of `counts`, and then wait until that many members have arrived at each.
 
+        If the agent restarts meanwhile, the waiting members arrive again at the new one.
+
         Args:
             check: Called regularly, and raises to end the wait.
             discard: Each member arrives only once, and the keys are deleted after the last.
         """
+        unmet = {key: count for key, count in counts.items() if count > 1}
+        deadline_s = clock.running_s() + timeout_s
+        while unmet:
+            try:
+                self._meet_once(unmet, timeout_s, check, discard=discard)
+            except _Disconnected:
+                if not self._may_reconnect() or self._aborted.wait(_REDIAL_INTERVAL_S):
+                    raise
+                if check is not None:
+                    check()
+                if (timeout_s := deadline_s - clock.running_s()) <= 0:
+                    raise
+
+    def _meet_once(
+        self, unmet: dict[str, int], timeout_s: float, check: Callable[[], None] | None, *, discard: bool
+    ) -> None:
+        """Meet over one connection, and remove each key from `unmet` once its members have arrived."""
+        connection = self._current_connection(is_needed=True)
         with contextlib.ExitStack() as stack:
-            requests = [
-                stack.enter_context(
-                    self._pending("meet", [key], amount=count, timeout_s=timeout_s, discard=discard)
-                )
-                for key, count in counts.items()
-                if count > 1
-            ]
-            for request in requests:
-                self._await_reply(request, check)
+            requests = {}
+            for key, count in unmet.items():
+                request = self._new_request("meet", [key], amount=count, timeout_s=timeout_s, discard=discard)
+                requests[key] = stack.enter_context(connection.pending(request))
+            for key, request in requests.items():
+                self._accepted(request, connection.await_reply(request, check))
+                del unmet[key]
 
     def of_group(self, name: str, size: int) -> dist.Store:
         """Return the store for the backends of one group. A single rank has nothing to exchange."""

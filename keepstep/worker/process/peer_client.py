@@ -85,7 +85,10 @@ class PeerDirectory:
                 f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
         limit_s = CONNECT_TIMEOUT_S + HANDSHAKE_S_PER_RANK * len(generation.ranks)
-        return lambda on_socket: self.dial(PeerRoute(node, address), "store", on_socket, limit_s)
+        # A restarted agent may have another port.
+        return lambda on_socket: self.dial(
+            PeerRoute(node, self._peers.get(node) or address), "store", on_socket, limit_s
+        )
 
     def dial(
         self,

@@ -35,7 +35,7 @@ def lend_communicator(session: Session, group: dist.ProcessGroup, request: NcclR
         raise UsageError(_REASON)
     if not session.checks.disabled:
         session.disable_protection(_REASON + (_MEGATRON_SWITCH if "megatron.core" in sys.modules else ""))
-    store = session.store.reconnected()
+    store = session.store
     ranks = dist.get_process_group_ranks(group)
     name = f"lent/{group.group_name}/{ranks[0]}"
     try:

@@ -20,15 +20,33 @@ class StoreServer:
         self.requests = 0
         self._path = str(folder / "store")
         self._store = GenerationStore()
+        self._writers: set[asyncio.StreamWriter] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
+        self.start()
+
+    def stop(self) -> None:
+        """Lose all connections and keys, as a killed agent does."""
+
+        async def stop() -> None:
+            self._server.close()
+            self._store = GenerationStore()
+            while self._writers:
+                self._writers.pop().transport.abort()
+            await asyncio.sleep(0)
+
+        self._run(stop())
+
+    def start(self) -> None:
+        """Listen, also after `stop`."""
         self._server = self._run(asyncio.start_unix_server(self._serve, self._path, backlog=4096))
 
     def _run(self, work: object) -> asyncio.Server:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()  # type: ignore[arg-type, return-value]
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writers.add(writer)
         session = StoreSession(self._store, lambda reply: writer.write(frame(encode_reply(reply))))
         while (data := await read_frame(reader)) is not None:
             self.requests += 1

@@ -88,6 +88,7 @@ class AsyncSaves:
         self._releasable: tuple[GenerationGroups | None, dict[str, int]] = (None, {})
         self._awaited: weakref.WeakSet[SaveFuture] = weakref.WeakSet()
         self._pid = os.getpid()
+        self._reconnects = 0  # of the store, at the previous barrier
         self._store_errors = StoreErrorGuard(session, "snapshots keep the data of finished saves")
 
     def install(self) -> None:
@@ -224,6 +225,9 @@ class AsyncSaves:
                     if link.store.check([name]) and int(link.store.get(name)) >= link.barriers:
                         break
                     counts[key] = number + 1
+        if link.store.reconnects != self._reconnects:  # a restarted agent may have lost the names
+            self._reconnects = link.store.reconnects
+            counts = {}
         self._releasable = (link if counts else None, counts)
 
     def problems(self) -> tuple[Problem, ...]:

@@ -100,7 +100,7 @@ class GenerationGroups:
 
     def connect_world(self, spec: GroupSpec) -> None:
         """Connect the first group. Raises one of LINK_ERRORS."""
-        self._connect(spec, self.store)
+        self._connect(spec)
         if self._local_barrier is None:  # on a single node, the agent sees every rank's exit
             self.fabric.watch()
 
@@ -109,7 +109,7 @@ class GenerationGroups:
 
         def connect() -> None:
             try:
-                self._connect(spec, self.store.reconnected())
+                self._connect(spec)
             except Exception as error:  # the script would wait for the group forever
                 self.fail(f"group {spec.key[:100]}: {describe_setup_failure(error)}")
 
@@ -128,7 +128,8 @@ class GenerationGroups:
         if self.is_closed:
             raise StoreAborted("this generation is over")
 
-    def _connect(self, spec: GroupSpec, store: AgentStore) -> None:
+    def _connect(self, spec: GroupSpec) -> None:
+        store = self.store
         name, ranks = channels.digest(spec.key), spec.ranks
         rank, size = ranks.index(self.rank), len(ranks)
         limit_s = connect_timeout_s(self.session, len(self.generation.ranks))

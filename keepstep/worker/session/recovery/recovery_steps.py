@@ -23,6 +23,7 @@ from keepstep.core.worker.events import (
     CollectiveFailed,
     VotesCounted,
 )
+from keepstep.core.worker.phase import WorkerPhase
 from keepstep.errors import KeepstepError, ProtectionError, UsageError
 from keepstep.wire import codec
 from keepstep.worker.groups.barriers import LocalBarrier
@@ -62,7 +63,11 @@ def open_fabric(session: Session, generation: Generation) -> None:
         session.store = store  # from here on, a newer generation aborts the connection attempt
         if not session.is_current(generation):
             store.abort()
-    store.connect(session.directory.dial_store(generation))
+    # A recovery decides by which keys exist, so it must fail if a restarted agent has lost them.
+    training = (WorkerPhase.RUN, WorkerPhase.IN_BARRIER, WorkerPhase.UPDATE)
+    store.connect(
+        session.directory.dial_store(generation), may_reconnect=lambda: session.machine.phase in training
+    )
     fabric = make_fabric(session)
     if isinstance(fabric, NcclFabric):
         fabric.setup_timeout_s = functools.partial(timeouts.nccl_setup_timeout_s, session, generation.fresh)

@@ -131,3 +131,17 @@ def test_attempt_that_a_recovery_interrupts_is_repeated_silently(monkeypatch):
     assert ranks.train(2).sets() == [(0, 1)]
     assert not ranks.lines
     assert ranks.peers[1].why_unknown() is None
+
+
+def test_summary_that_a_restarted_agent_has_lost_is_unknown():
+    ranks = Ranks([table(0, regions=4)] * 2).train(2)
+    first = ranks.peers[0]
+    first.collect()
+    results = []
+    for reconnects in (0, 1, 1):
+        ranks.machine.step_count += 1
+        first.announce({"contents": []})
+        ranks.sessions[0].store.reconnects = reconnects
+        ranks.machine.step_count += 1
+        results.append(first.collect())
+    assert results == [(1, None), None, (1, None)]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import threading
+import time
 from array import array
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -138,11 +140,69 @@ def test_lost_connection_is_replaced_until_the_store_is_aborted(agent: StoreServ
     store = AgentStore("g0/")
     sockets: list[socket.socket] = []
     store.connect(lambda register: sockets.append(agent.dial(register)) or sockets[-1])
-    assert store.reconnected() is store
+    assert store.add("a", 1) == 1 and len(sockets) == 1
     sockets[0].shutdown(socket.SHUT_RDWR)
-    successor = store.reconnected()
-    assert successor.add("a", 1) == 1 and store.reconnected() is successor
+    assert [store.add("a", 1), store.add("a", 1)] == [2, 3]
+    assert sockets[0].fileno() == -1
     store.close()
-    for call in (store.reconnected, successor.num_keys):
+    with pytest.raises(StoreAborted):
+        store.num_keys()
+    assert (len(sockets), store.reconnects) == (2, 1)
+
+
+def test_store_of_a_group_works_after_the_agents_restart(agent: StoreServer) -> None:
+    with contextlib.closing(agent.client()) as store:
+        prefixed = store.of_group("group", 2)
+        prefixed.set("old", "1")
+        agent.stop()
+        agent.start()
+        prefixed.set("new", "1")
+        assert store.num_keys() == 1
+
+
+def test_meeting_outlasts_the_agents_restart(agent: StoreServer) -> None:
+    with ThreadPoolExecutor() as pool, contextlib.closing(agent.client()) as early:
+        meeting = pool.submit(early.meet, {"a": 2}, 60, discard=True)
+        wait_until(lambda: agent.requests, 20)
+        agent.stop()
+        wait_until(lambda: early.reconnects or meeting.done(), 20)
+        agent.start()
+        with contextlib.closing(agent.client()) as late:
+            late.meet({"a": 2}, 20, discard=True)
+        meeting.result(20)
+
+
+def test_wait_for_an_agent_ends_at_a_timeout_a_check_or_an_abort(agent: StoreServer) -> None:
+    with contextlib.closing(agent.client()) as store:
+        store.num_keys()
+        agent.stop()
+        with pytest.raises(StoreAborted, match="cannot be reached"):
+            store.meet({"a": 2}, 0.01)
+        with pytest.raises(ZeroDivisionError):
+            store.meet({"a": 2}, 600, lambda: 1 / 0)
+        with pytest.raises(StoreAborted, match="was aborted"):
+            store.meet({"a": 2}, 600, store.abort)
+
+
+def test_recovery_does_not_continue_without_its_keys(agent: StoreServer) -> None:
+    with contextlib.closing(AgentStore("g0/")) as store:
+        store.connect(agent.dial, may_reconnect=lambda: False)
+        store.set("held", "1")
+        agent.stop()
+        agent.start()
         with pytest.raises(StoreAborted):
+            store.check(["held"])
+        with pytest.raises(StoreAborted):
+            store.meet({"a": 2}, 600)
+
+
+def test_silent_agent_is_not_dialed_for_every_request() -> None:
+    def dial(register: object) -> socket.socket:
+        time.sleep(0.3)
+        raise TimeoutError
+
+    store = AgentStore("g0/")
+    for call in (lambda: store.connect(dial), store.num_keys):
+        with pytest.raises(StoreAborted, match="cannot be reached"):
             call()
+    assert store.reconnects == 0
