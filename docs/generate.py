@@ -173,10 +173,14 @@ def matching_rules(source: str, kind: str) -> str:
 
 def rules() -> str:
     rows = [
-        (code(rule.name), condition(rule), rule.action.value, rule.quarantine, escape(rule.why))
+        (code(rule.name), condition(rule), rule.action.value, quarantine(rule), escape(rule.why))
         for rule in DEFAULT_RULES
     ]
     return table(("Rule", "Condition", "Action", "Quarantine", "Reason"), rows)
+
+
+def quarantine(rule: Rule) -> str:
+    return rule.quarantine + (f", probation of {rule.probation_s:g} s" if rule.probation_s else "")
 
 
 def condition(rule: Rule) -> str:

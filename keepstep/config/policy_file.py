@@ -25,7 +25,7 @@ from keepstep.inputs.messages import closest, quoted
 
 MAX_BUDGET = 1_000_000
 MAX_TEXT_CHARS = 500
-DURATION_KEYS = ("window_s", "cooldown_s", "cure_s")
+DURATION_KEYS = ("window_s", "cooldown_s", "cure_s", "probation_s")
 RULE_KEYS = tuple(field.name for field in fields(Rule))
 BUDGET_KEYS = ("spares_per_hour", "moves_per_rank_per_hour")
 TOP_LEVEL_KEYS = ("dry_run", "defaults", *BUDGET_KEYS)

@@ -14,6 +14,7 @@ from keepstep.core.job.checkpoint_rules import restore_checkpoint_note
 from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_decision
 from keepstep.core.job.launch.fallback import forget_protected_start
 from keepstep.core.job.scheduling.migration import clear_drain
+from keepstep.core.job.scheduling.probation import apply_probation, clear_probation
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.checkpoints import LastSave
@@ -163,7 +164,13 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.checkpoints.loading = set()
         case "checkpoint":
             restore_checkpoint_note(state, body)
+        case "probation":
+            apply_probation(state, body, clock_shift_s)
+        case "probation_ended":
+            clear_probation(state, (str(body["node"]), int(body["slot"])))
         case "drain":
+            if state.spare_pool.probations.is_drained(str(body["node"])):
+                clear_drain(state, str(body["node"]))
             state.moves.draining[str(body["node"])] = str(body["reason"])
             if body["by"] == "its agent":
                 state.moves.leaving.add(str(body["node"]))
@@ -204,7 +211,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.finish.cut_short = {
                 int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()
             }
-        case "spare_check":
+        case "spare_check" if body.get("proven", True):
             state.members.count_failed_check(str(body["node"]), int(body["slot"]))
         case "borrow":
             state.preemptions.restore(body)

@@ -37,6 +37,7 @@ class AffectedRanks:
         job_ranks: The job's world size.
         job_nodes: The job's nodes, spare nodes included.
         vacancies: For a scheduler's signal, the node of each slot to which a rank could migrate.
+        is_on_probation: The signal's slot or its node is restricted only for a while.
     """
 
     ranks: tuple[int, ...] = ()
@@ -45,6 +46,7 @@ class AffectedRanks:
     job_ranks: int = 0
     job_nodes: int = 0
     vacancies: tuple[str, ...] = ()
+    is_on_probation: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,6 +176,14 @@ class PolicyEngine:
                 self.spent.remove((at_s, rank))
                 self.cooldown_until_s.pop((rule, rank), None)
 
+    def forget_passing_symptoms(self, node: str) -> None:
+        """Forget that rules with a probation have acted on a node. Its proven faults remain."""
+        passing = {rule.name for rule in self.policy.rules if rule.probation_s}
+        handled_s = self.shared.handled_s.get(node, {})
+        for rule, source, kind in list(handled_s):
+            if rule in passing:
+                del handled_s[rule, source, kind]
+
     def _holds(self, rule: Rule, signal: SignalSeen, now_s: float) -> bool:
         """Count the signal and return whether the rule has matched for long enough. Sources are counted
         separately.
@@ -228,8 +238,10 @@ class PolicyEngine:
                 action = PolicyAction.QUARANTINE if rule.quarantine != "none" else PolicyAction.ALERT
             case PolicyAction.MIGRATE:
                 ranks = tuple(rank for rank in where.ranks if rank not in where.moving)
-                if not ranks:
-                    return None  # already migrating
+                if not ranks:  # already migrating
+                    if not where.is_on_probation or rule.probation_s or rule.quarantine == "none":
+                        return None
+                    action = PolicyAction.QUARANTINE  # a proven fault must outlast the probation
             case PolicyAction.REBUILD:
                 others = staying if rule.quarantine == "node" else ()
                 ranks = (*where.ranks, *(rank for rank in others if rank not in where.ranks))

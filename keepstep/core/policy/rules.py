@@ -18,6 +18,7 @@ QUARANTINE_SCOPES = ("none", "slot", "node")
 # The other signals of a port, such as a low rate, move ranks only under a rule that names their kind.
 LINK_FAILURES = ("link_downed", "link_error_recovery", "symbol_error", "port_state")
 SCHEDULERS = ("slurm", "kubernetes")  # the sources that report a scheduler's drains
+PROBATION_S = 600.0
 USUAL_FOR_RANK_0 = "much as in rank 0's first steps"  # in the detail of a slow rank's signal
 
 
@@ -51,6 +52,8 @@ class Rule:
         cooldown_s: How long the rule then ignores that place and rank.
         cure_s: If the signal recurs at a rank's new place within this time, the rule does not migrate it
             again.
+        probation_s: If not 0, the signal may pass, and excludes no machine. A slot is avoided instead of
+            quarantined. That, or a drain, ends once the signal has been absent for this time.
     """
 
     name: str
@@ -68,6 +71,7 @@ class Rule:
     quarantine: str = "none"
     cooldown_s: float = 600.0
     cure_s: float = 0.0
+    probation_s: float = 0.0
     why: str = ""
 
     def __post_init__(self) -> None:
@@ -80,7 +84,7 @@ class Rule:
         for name in ("times", "windows"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
-        for name in ("window_s", "cooldown_s", "cure_s"):
+        for name in ("window_s", "cooldown_s", "cure_s", "probation_s"):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise ValueError(f"{name} must be a finite number of seconds, not {getattr(self, name)}")
         if self.window_s == 0 and (self.windows > 1 or self.times > 1):
@@ -168,6 +172,11 @@ def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool
         why=why,
         **more,  # type: ignore[arg-type]
     )
+
+
+def _passing(name: str, source: str, kind: str, why: str, **more: float | bool | str) -> Rule:
+    """Like `_sustained`, for a signal that healthy hardware can show for a while."""
+    return _sustained(name, source, kind, why, probation_s=PROBATION_S, **more)
 
 
 # Policy files replace built-in rules by name. When codes move to a new rule, it must therefore follow the rule
@@ -273,13 +282,13 @@ DEFAULT_RULES: tuple[Rule, ...] = (
     ),
     # Soft signals must persist.
     _sustained("row-remap-pending", ANY, "row_remap_pending", "the GPU needs a reset", above=0.0),
-    _sustained(
+    _passing(
         "temperature", ANY, "temperature", "the temperature has reached the device's limit", over_limit=True
     ),
     _sustained("sram-errors", ANY, "ecc_sram_threshold", "too many errors in SRAM", above=0.0),
-    _sustained("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
-    _sustained("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
-    _sustained(
+    _passing("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
+    _passing("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
+    _passing(
         "port-errors",
         "infiniband",
         "port_errors",
@@ -312,7 +321,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         cooldown_s=86400.0,
         why="rank 0 often has more work, which would move with it; if it has not, use keepstep migrate",
     ),
-    _sustained(
+    _passing(
         "slow-rank",
         "straggler",
         "slow_rank",
@@ -341,6 +350,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         window_s=5.0,
         action=PolicyAction.DRAIN,
         quarantine="node",
+        probation_s=PROBATION_S,
         why="the node's own link loses packets",
     ),
     Rule(

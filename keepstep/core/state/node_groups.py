@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -19,7 +20,8 @@ class NodeGroups:
         by_rank: The groups of the first generation with the current size, filled on first use.
         detached: Ranks that a user has migrated away from their groups.
         last_failure: The worker that failed last on each slot, and when.
-        avoided_until_s: Slots that are not quarantined, but are used only if there is no other.
+        avoided_until_s: Slots that are not quarantined, but are used only if there is no other. Each has a time
+            for each of its reasons, "failure" and "symptom".
         started: The workers that were started for the ranks that are vacant now.
         split: A generation's number, and its groups that span several nodes.
         attempts_s: When migrations began that were to reunite a group.
@@ -29,7 +31,7 @@ class NodeGroups:
     by_rank: dict[int, NodeGroup] = field(default_factory=dict)
     detached: set[int] = field(default_factory=set)
     last_failure: dict[Place, tuple[int, float]] = field(default_factory=dict)
-    avoided_until_s: dict[Place, float] = field(default_factory=dict)
+    avoided_until_s: dict[Place, dict[str, float]] = field(default_factory=dict)
     started: set[int] = field(default_factory=set)
     split: tuple[int, list[NodeGroup]] = (-1, [])
     attempts_s: dict[NodeGroup, list[float]] = field(default_factory=dict)
@@ -54,7 +56,15 @@ class NodeGroups:
     def record_failure(self, worker: Worker, at_s: float, *, avoid: bool) -> None:
         self.last_failure[worker.node, worker.slot] = (worker.number, at_s)
         if avoid:
-            self.avoided_until_s[worker.node, worker.slot] = at_s + FAILURE_MEMORY_S
+            reasons = self.avoided_until_s.setdefault((worker.node, worker.slot), {})
+            reasons["failure"] = at_s + FAILURE_MEMORY_S
+
+    def avoid_for_symptom(self, place: Place) -> None:
+        self.avoided_until_s.setdefault(place, {})["symptom"] = math.inf
+
+    def symptom_passed(self, place: Place) -> None:
+        del self.avoided_until_s[place]["symptom"]
 
     def avoids(self, place: Place, now_s: float) -> bool:
-        return now_s < self.avoided_until_s.get(place, now_s)
+        reasons = self.avoided_until_s.get(place)
+        return reasons is not None and any(now_s < until_s for until_s in reasons.values())

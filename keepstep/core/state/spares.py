@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from keepstep.core.state.probation import Probations
+
 UNAVAILABLE = (
     "unavailable"  # in the status, the readiness of a spare whose node is drained or does not respond
 )
@@ -55,6 +57,7 @@ class SparePool:
     stays_warm: bool = False
     tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
+    probations: Probations = field(default_factory=Probations)
 
     def schedule_refill(self, at_s: float) -> None:
         self.refill_at_s = at_s

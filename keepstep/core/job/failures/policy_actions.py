@@ -17,19 +17,22 @@ from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.scheduling.migration import (
     drain_requested,
     end_drain,
+    end_probation,
     migration_requested,
     why_reject_drain,
     why_reject_migration,
 )
+from keepstep.core.job.scheduling.probation import begin_probation, clear_probation
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
 from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
-from keepstep.core.policy.rules import SCHEDULERS, PolicyAction
+from keepstep.core.policy.rules import SCHEDULERS, PolicyAction, Rule
 from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.migrations import POLICY
+from keepstep.core.state.probation import Restriction
 
 NOTE = "policy"
 SCHEDULER_POLL_S = 35.0  # every node has asked its scheduler within this time
@@ -39,6 +42,7 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     """Evaluate a signal. During setup, when ranks cannot migrate, defer the newest signal of each kind."""
     if event.node not in state.members.slots or state.phase.is_past_training:
         return
+    _prolong_probations(state, event, now_s)
     if state.lifecycle.restarting or not state.progress.setup_over:
         key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
         insert_bounded(state.policy.deferred, key, event)
@@ -47,7 +51,9 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
 
 
 def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
-    """Evaluate the signals that were deferred during setup."""
+    """Evaluate the signals that were deferred during setup, and end the probations whose signals have ceased."""
+    for place in state.spare_pool.probations.take_due(now_s):
+        end_probation(state, place, now_s)
     if (
         not state.policy.deferred
         or state.lifecycle.restarting
@@ -75,8 +81,8 @@ def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: fl
             state.policy.restored_warnings[signal.node] = (signal.kind, signal.device)
     if body["keep_out"]:
         _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
-    for node, slot in body["innocent"]:
-        lift_quarantine(state, [(str(node), int(slot))])
+    if "probation_s" not in body:  # the end of a probation has its own entry
+        lift_quarantine(state, [(str(node), int(slot)) for node, slot in body["innocent"]])
 
 
 def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
@@ -87,6 +93,9 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     if engine.widespread is not None:
         _undo_drains(state, engine.widespread, now_s)
     if decision is None or _awaits_other_nodes(state, decision, now_s):
+        return
+    may_pass = decision.rule.probation_s > 0
+    if may_pass and decision.action is PolicyAction.DRAIN and event.node in state.moves.draining:
         return
     if _leaves_bad_link(decision):
         if event.node in state.moves.draining:
@@ -109,26 +118,55 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     body = {
         "about": NOTE,
         **decision.body(),
-        "keep_out": "" if out == "none" else out,
+        "keep_out": "" if out == "none" or may_pass else out,
         "slots": slots,
         "innocent": [list(place) for place in exonerated],
+        **({"probation_s": decision.rule.probation_s} if may_pass else {}),
         "dry_run": dry,
         "at_s": now_s,
     }
     state.persist("note", body)
     insert_bounded(engine.verdicts, (event.node, event.slot), body)
     _log_decision(state, decision, dry)
-    lift_quarantine(state, [(node, slot) for node, slot in exonerated if slot is not None])
-    for node, _ in exonerated:
-        _lift_own_exclusion(state, node)
-    if not dry and not refused:
+    for node, slot in exonerated:
+        if may_pass:
+            end_probation(state, (node, slot), now_s)
+        else:
+            lift_quarantine(state, _slots(state, (node, slot), "slot", slots))
+            _lift_own_exclusion(state, node)
+            refill_later(state, now_s)
+    if dry or refused:
+        return
+    if not may_pass:
         # A scheduler keeps the nodes that it drains out of service itself.
         if (out != "none" or decision.action is PolicyAction.DRAIN) and event.source not in SCHEDULERS:
             state.exclude(event.node, decision.reason)
         if out != "none":
             _quarantine(state, _slots(state, (event.node, event.slot), out, slots))
             _kill_quarantined_spares(state, now_s)
-        _execute(state, decision, now_s)
+    elif decision.action not in (PolicyAction.ALERT, PolicyAction.IGNORE) and not _drains(decision):
+        for place in _suspect_slots(state, decision.rule, event):
+            begin_probation(state, place, Restriction.AVOIDED, decision.rule.probation_s, now_s)
+    _execute(state, decision, now_s)
+
+
+def _suspect_slots(state: JobState, rule: Rule, signal: SignalSeen) -> list[tuple[str, int]]:
+    scope = "node" if rule.quarantine == "node" else "slot"
+    return _slots(state, (signal.node, signal.slot), scope, state.members.slots[signal.node])
+
+
+def _prolong_probations(state: JobState, signal: SignalSeen, now_s: float) -> None:
+    """Start the time anew for the places whose symptom is still there."""
+    probations = state.spare_pool.probations
+    if not probations.current or signal.whose:
+        return
+    for rule in state.policy.policy.rules:
+        if not rule.probation_s or not rule.matches(signal):
+            continue
+        if signal.slot is None or rule.action is PolicyAction.DRAIN or rule.quarantine == "node":
+            probations.prolong((signal.node, None), now_s)
+        for place in _suspect_slots(state, rule, signal):
+            probations.prolong(place, now_s)
 
 
 def _awaits_other_nodes(state: JobState, decision: Decision, now_s: float) -> bool:
@@ -208,6 +246,7 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
         worker = workers.get(number)
         if worker is not None and worker.active and worker.node == event.node:
             here.append((rank, worker.slot))
+    on_probation = state.spare_pool.probations.current
     return AffectedRanks(
         ranks=tuple(rank for rank, slot in here if event.slot in (None, slot)),
         node_ranks=tuple(rank for rank, _ in here),
@@ -215,6 +254,7 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
         job_ranks=state.config.world_size,
         job_nodes=len(state.members.slots),
         vacancies=tuple(vacancies(state)) if event.source in SCHEDULERS and event.severity != "info" else (),
+        is_on_probation=(event.node, event.slot) in on_probation or (event.node, None) in on_probation,
     )
 
 
@@ -282,14 +322,20 @@ def _lost(state: JobState, decision: Decision) -> list[int]:
     return [rank for rank in decision.ranks if rank in where.ranks]
 
 
+def _drains(decision: Decision) -> bool:
+    return decision.action is PolicyAction.DRAIN or (
+        decision.action in (PolicyAction.REBUILD, PolicyAction.MIGRATE) and decision.rule.quarantine == "node"
+    )
+
+
 def _execute(state: JobState, decision: Decision, now_s: float) -> None:
     node, reason = decision.signal.node, decision.reason
     lost = _lost(state, decision) if decision.action is PolicyAction.REBUILD else []
-    whole = decision.action is PolicyAction.DRAIN or (
-        decision.action in (PolicyAction.REBUILD, PolicyAction.MIGRATE) and decision.rule.quarantine == "node"
-    )
+    whole = _drains(decision)
     if whole and why_reject_drain(state, node) is None:
         drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
+        if decision.rule.probation_s:
+            begin_probation(state, (node, None), Restriction.DRAINED, decision.rule.probation_s, now_s)
     if decision.action is PolicyAction.MIGRATE and not whole:
         for rank in decision.ranks:
             migration_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
@@ -311,7 +357,9 @@ def _slots(state: JobState, place: Place, out: str, slots: int) -> list[tuple[st
     return [(node, one) for one in range(slots)]
 
 
-def _quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
+def _quarantine(state: JobState, places: list[tuple[str, int]]) -> None:
+    for place in places:
+        clear_probation(state, place)
     new = [place for place in places if place not in state.members.quarantined]
     state.members.quarantine(new)
     state.policy_quarantined.update(new)

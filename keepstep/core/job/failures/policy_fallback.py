@@ -14,7 +14,11 @@ from keepstep.core.state.job_state import JobState
 
 def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None:
     """Lift enough quarantines to start `missing` workers, counting slots that are free or about to be."""
-    if not state.policy_quarantined or state.config.nodes_are_replaced:
+    restricted = set(state.policy_quarantined)
+    for node in filter(state.spare_pool.probations.is_drained, state.moves.by_policy):
+        places = ((node, slot) for slot in range(state.members.slots.get(node, 0)))
+        restricted.update(place for place in places if place not in state.members.quarantined)
+    if not restricted or state.config.nodes_are_replaced:
         return
     avoided = state.moves.draining.keys() | state.node_health.suspected
     ending = [worker for worker in state.members.inactive() if worker.alive]
@@ -28,7 +32,7 @@ def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None
     taken = {(worker.node, worker.slot) for worker in state.members.alive()}
     quarantined = [
         place
-        for place in sorted(state.policy_quarantined)
+        for place in sorted(restricted)
         if place not in taken
         and place[0] not in state.node_health.suspected
         and place[0] in state.members.slots

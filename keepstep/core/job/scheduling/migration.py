@@ -32,6 +32,7 @@ from keepstep.core.job.scheduling.node_groups import (
     plan_migration,
 )
 from keepstep.core.job.scheduling.preemption import request_machine
+from keepstep.core.job.scheduling.probation import clear_probation
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
@@ -39,6 +40,7 @@ from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import DRAIN_PREFIX, NODE_GROUP, POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED
+from keepstep.core.state.probation import SlotOrNode
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
@@ -85,7 +87,8 @@ def why_reject_drain(state: JobState, node: str) -> str | None:
     if node not in state.members.slots:
         known = ", ".join(sorted(state.members.slots)) or "none"
         return f"there is no node {node}: the nodes are {known}"
-    if node in state.moves.draining:
+    # A drain for a symptom ends by itself, so one for another reason must be able to take its place.
+    if node in state.moves.draining and not state.spare_pool.probations.is_drained(node):
         return f"node {node} is already being drained ({state.moves.draining[node]})"
     return None
 
@@ -103,7 +106,13 @@ def clear_drain(state: JobState, node: str, *, repeats_self_tests: bool = False)
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
     state.moves.by_policy.discard(node)
+    was_on_probation = state.spare_pool.probations.is_drained(node)
+    clear_probation(state, (node, None))
+    if was_on_probation and not repeats_self_tests:
+        return  # that drain has quarantined nothing, so these slots have faults of their own
     state.policy.shared.forget_handled(node)
+    for place in quarantined:
+        clear_probation(state, place)
     state.lift_policy_quarantine(quarantined)
 
 
@@ -127,6 +136,8 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
     if refusal is not None:
         state.log(f"cannot drain node {event.node}: {refusal}", "warning")
         return
+    if state.spare_pool.probations.is_drained(event.node):
+        clear_drain(state, event.node)
     state.moves.draining[event.node] = event.reason
     if event.by == POLICY:
         state.moves.by_policy.add(event.node)
@@ -162,8 +173,45 @@ def end_drain(state: JobState, node: str, now_s: float, *, repeats_self_tests: b
     state.log(f"node {node} is available again")
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
-        if move.unit == node and move.stage is not MigrationStage.SWITCHING:
+        must_leave = _slot_of_source(state, move) in state.members.quarantined
+        if move.unit == node and move.stage is not MigrationStage.SWITCHING and not must_leave:
             _cancel(state, rank, f"node {node} is available again", now_s)
+
+
+def end_probation(state: JobState, place: SlotOrNode, now_s: float) -> None:
+    """Return a place to service if it is on probation. A rank that still has no place to migrate to stays."""
+    if place not in state.spare_pool.probations.current:
+        return
+    node, slot = place
+    if slot is None:
+        end_drain(state, node, now_s)
+        return
+    moves = list(state.moves.by_rank.values())
+    units = {
+        move.unit
+        for move in moves
+        if move.target is None and _slot_of_source(state, move) == place and _is_for_symptom(state, move)
+    }
+    units -= {move.unit for move in moves if _slot_of_source(state, move) in state.members.quarantined}
+    clear_probation(state, place)
+    state.persist("note", {"about": "probation_ended", "node": node, "slot": slot})
+    state.log(f"slot {slot} of {node} is no longer avoided")
+    for move in moves:
+        if move.unit in units and move.stage is not MigrationStage.SWITCHING:
+            _cancel(state, move.rank, "the symptom has passed", now_s)
+    refill_later(state, now_s)
+
+
+def _slot_of_source(state: JobState, move: Migration) -> tuple[str, int]:
+    source = state.members.workers[move.source]
+    return source.node, source.slot
+
+
+def _is_for_symptom(state: JobState, move: Migration) -> bool:
+    """Return whether the rank migrates only because its slot is on probation."""
+    node, slot = _slot_of_source(state, move)
+    is_on_probation = (node, slot) in state.spare_pool.probations.current
+    return move.by == POLICY and is_on_probation and node not in state.moves.draining
 
 
 def ranks_on(state: JobState, node: str) -> list[int]:
@@ -186,7 +234,10 @@ def _begin_migration(
     if move.is_manual:
         state.node_groups.detach(rank)
     elif (
-        by == POLICY and group_of(state, rank) and (worker.node, worker.slot) not in state.members.quarantined
+        by == POLICY
+        and group_of(state, rank)
+        and (worker.node, worker.slot) not in state.members.quarantined
+        and (worker.node, worker.slot) not in state.spare_pool.probations.current
     ):
         count_slot_failure(state, worker, now_s, conclusive=True)  # or the rank would return to its group
     state.persist("note", {"about": "move", **move.body()})
@@ -443,23 +494,27 @@ def _assign_targets(state: JobState, plan: Mapping[int, OpenSlot], unit: str, no
 def _find_target(state: JobState, move: Migration, now_s: float) -> None:
     """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
     claimed, avoided = state.moves.targets(), _nodes_to_avoid(state, move)
+    on_probation = state.spare_pool.probations.current
+    # Exchanging one slow or hot GPU for another would never end.
+    unfit = on_probation if _is_for_symptom(state, move) else {}
 
-    def allowed(node: str) -> bool:
-        return move.to in ("", node) and node not in avoided
+    def allowed(node: str, slot: int) -> bool:
+        return move.to in ("", node) and node not in avoided and (node, slot) not in unfit
 
     candidates: Sequence[Worker] = [
-        spare for spare in state.spares() if spare.number not in claimed and allowed(spare.node)
+        spare for spare in state.spares() if spare.number not in claimed and allowed(spare.node, spare.slot)
     ]
     if state.config.replace_unit == "node":
         candidates = _spares_for_unit(state, move, candidates)
     if candidates:
-        move.target = target_for(state, move.rank, candidates).number
+        trusted = [spare for spare in candidates if (spare.node, spare.slot) not in on_probation]
+        move.target = target_for(state, move.rank, trusted or candidates).number
         return
     needed = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
     leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", now_s, move.to)
-    starting = [w for w in state.members.starting() if w.number not in claimed and allowed(w.node)]
-    slots = [slot for slot in state.free_slots() if allowed(slot[0])]
-    slots.sort(key=state.fill.by_slot.__contains__)  # avoid evictions
+    starting = [w for w in state.members.starting() if w.number not in claimed and allowed(w.node, w.slot)]
+    slots = [slot for slot in state.free_slots() if allowed(*slot)]
+    slots.sort(key=lambda slot: (slot in on_probation, slot in state.fill.by_slot))  # also avoid evictions
     if leaving:
         pass  # its spare becomes a candidate after the eviction
     elif starting:

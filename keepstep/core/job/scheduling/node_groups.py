@@ -16,9 +16,13 @@ from dataclasses import dataclass
 from keepstep.core.job.protection.placement import group_of, initial_groups, node_preference
 from keepstep.core.job.protection.restart_budget import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.job.scheduling.backfill import reclaim_slot
+from keepstep.core.job.scheduling.probation import begin_probation
+from keepstep.core.policy.rules import PROBATION_S
+from keepstep.core.state.incident import SUSPICION
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.node_groups import FAILURE_MEMORY_S, NodeGroup
+from keepstep.core.state.probation import Restriction
 from keepstep.core.text import name_ranks
 
 # After these waits a recovery takes any spare. A process on a broken GPU may never exit, or never start.
@@ -51,19 +55,24 @@ class OpenSlot:
 OpenSlots = dict[str, dict[int, OpenSlot]]  # by node and slot
 
 
-def count_slot_failure(state: JobState, worker: Worker, now_s: float, *, conclusive: bool = False) -> None:
+def count_slot_failure(
+    state: JobState, worker: Worker, now_s: float, *, conclusive: bool = False, proven: bool = True
+) -> None:
     """Count a worker's failure once. Its slot is avoided after a second one, or after a `conclusive` one.
 
-    The slot is not quarantined, because the script may be at fault.
+    The slot is not quarantined, because the script may be at fault. Unless the failure is `proven`, the slot is
+    avoided only for a probation.
     """
     previous, at_s = state.node_groups.last_failure.get((worker.node, worker.slot), (-1, -math.inf))
     if worker.number <= previous or not state.members.whole_nodes:
         return
     repeated = now_s < at_s + FAILURE_MEMORY_S
-    avoid = conclusive or repeated
+    avoid = proven and (conclusive or repeated)
     state.node_groups.record_failure(worker, now_s, avoid=avoid)
     state.persist("note", {"about": "slot_failure", "worker": worker.number, "avoid": avoid, "at_s": now_s})
-    if repeated and not conclusive:
+    if not proven and (conclusive or repeated):
+        begin_probation(state, (worker.node, worker.slot), Restriction.AVOIDED, PROBATION_S, now_s)
+    elif repeated and not conclusive:
         state.log(
             f"workers {previous} and {worker.number} both failed on slot {worker.slot} of {worker.node}: "
             f"ranks avoid that slot for {FAILURE_MEMORY_S / 3600:.0f} h",
@@ -107,6 +116,7 @@ def reserve_workers(
     if not grouped:
         return {}
     workers, started = state.members.workers, state.node_groups.started
+    _count_suspicions(state, now_s)
     for worker in (
         *(_worker_of(state, rank) for rank in grouped),
         *map(workers.__getitem__, sorted(started)),
@@ -132,6 +142,18 @@ def reserve_workers(
             started.add(state.start_worker(slot.node, slot.slot, f"rank {rank} stays with its node group"))
         found[rank] = [worker for worker in state.members.of_node(slot.node) if worker.slot == slot.slot][-1]
     return found
+
+
+def _count_suspicions(state: JobState, now_s: float) -> None:
+    """Count the open incident's workers that were given up without proof, so that they do not count as crashes."""
+    if state.incident is None:
+        return
+    # If a GPU has really stopped, a replacement on it would stall too.
+    has_stalled = state.incident.evidence.get(SUSPICION, {}).get("symptom") == "stalled"
+    for victim in state.incident.victims:
+        if victim.cause in ("suspicion", "node") and victim.node in state.members.slots:
+            worker = state.members.workers[victim.worker]
+            count_slot_failure(state, worker, now_s, conclusive=has_stalled, proven=False)
 
 
 def waits_for_exits(state: JobState, now_s: float) -> bool:

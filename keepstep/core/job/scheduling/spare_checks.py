@@ -2,7 +2,8 @@
 
 A worker tests its device and reports its free memory before it becomes idle, and again on request. If ranks
 run on other nodes, the bandwidth to one of them is measured as well. A slot is quarantined after two
-failures.
+failures. Only a device's wrong answer proves a fault. Silence, a slow link and a lack of memory may pass, so they
+put the slot on probation.
 """
 
 from __future__ import annotations
@@ -10,15 +11,18 @@ from __future__ import annotations
 from keepstep.core.actions import CheckSpare, MeasureLink
 from keepstep.core.events import LinkMeasured, SpareChecked
 from keepstep.core.job.observe_mode import observe_spare
+from keepstep.core.job.scheduling.probation import begin_probation, recent_probation
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.probation import Restriction
 from keepstep.core.state.spares import SpareTest
 from keepstep.core.text import size
 from keepstep.exit_codes import EXIT_CHECK_FAILED
 
 FAILURES_UNTIL_QUARANTINE = 2
 MEASUREMENTS_UNTIL_FAILURE = 2
+RETEST_S = 60.0  # the first probation: testing a spare again costs the ranks nothing
 
 
 def spare_checked(state: JobState, event: SpareChecked, now_s: float) -> None:
@@ -27,7 +31,7 @@ def spare_checked(state: JobState, event: SpareChecked, now_s: float) -> None:
     if worker is None or worker.stage not in (WorkerStage.STARTING, WorkerStage.IDLE):
         return
     if not event.ok:
-        _failed(state, worker, event.detail, now_s)
+        _failed(state, worker, event.detail, now_s, proven=True)
         return
     state.spare_pool.tests[worker.number] = SpareTest(passed_s=now_s, free_bytes=event.free_bytes)
     if (worker.node, worker.slot) not in state.fill.by_slot:  # eviction would free the job's memory
@@ -87,7 +91,7 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
         state.spare_pool.links.slow.pop(event.node, None)
         state.spare_pool.links.good.add(event.node)
         return
-    if event.detail and {event.node, event.to} & state.node_health.suspected:
+    if {event.node, event.to} & state.node_health.suspected:
         # An unreachable agent says nothing about the spare.
         state.spare_pool.links.due_s.pop(event.node, None)
         return
@@ -101,6 +105,7 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
     del state.spare_pool.links.slow[event.node]
     for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_pool.tests]:
         _failed(state, worker, f"its node {found} (at least {size(minimum)}/s is required)", now_s)
+    state.spare_pool.links.due_s[event.node] = now_s + RETEST_S
 
 
 def state_size_learned(state: JobState, now_s: float) -> None:
@@ -117,6 +122,8 @@ def advance_checks(state: JobState, now_s: float) -> None:
         worker = state.members.workers[number]
         if worker.stage is not WorkerStage.IDLE and worker.stage is not WorkerStage.STARTING:
             del state.spare_pool.tests[number]
+        elif worker.node in state.node_health.suspected:
+            result.asked_s = None  # the request or its answer may be lost, so ask again when the node is back
         elif result.asked_s is not None:
             if now_s >= result.asked_s + config.spare_check_timeout_s:
                 _failed(state, worker, f"no response within {config.spare_check_timeout_s:.0f} s", now_s)
@@ -137,16 +144,19 @@ def passed_all_checks(state: JobState, worker: Worker) -> bool:
 
 
 def check_deadlines(state: JobState) -> list[float | None]:
-    """Return the times at which `advance_checks` must run."""
+    """Return the times at which `advance_checks` must run, and at which a probation may end."""
     config = state.config
-    return [
+    probations = state.spare_pool.probations
+    tests_s = [
         result.passed_s + config.spare_check_s
         if result.asked_s is None
         else result.asked_s + config.spare_check_timeout_s
         for number, result in state.spare_pool.tests.items()
+        if state.members.workers[number].node not in state.node_health.suspected
         if result.asked_s is not None
         or (config.spare_check_s and state.members.workers[number].stage is WorkerStage.IDLE)
     ]
+    return [*tests_s, probations.check_s if probations.current else None]
 
 
 def _check_memory(state: JobState, worker: Worker, now_s: float) -> bool:
@@ -172,7 +182,7 @@ def _measure(state: JobState, node: str, now_s: float, *, again: bool = False) -
     state.actions.append(MeasureLink(node=node, to=to))
 
 
-def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
+def _failed(state: JobState, worker: Worker, found: str, now_s: float, *, proven: bool = False) -> None:
     """Kill a spare that failed a check, and quarantine its slot after the second failure."""
     where = f"slot {worker.slot} of {worker.node}"
     state.spare_pool.tests.pop(worker.number, None)
@@ -180,14 +190,20 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
     if state.config.observe:
         text = f"spare worker {worker.number} ({where}) failed its self-test: {found}"
         would = f"would replace spare worker {worker.number}; no rank is affected"
-        observe_spare(state, "hardware", text, would, now_s)
+        observe_spare(state, "hardware" if proven else "suspicion", text, would, now_s)
         return
-    state.persist("note", {"about": "spare_check", **body})
+    state.persist("note", {"about": "spare_check", **body, "proven": proven})
     state.log(
         f"spare worker {worker.number} ({where}) failed its self-test and will not be used: {found}",
         "warning",
     )
-    if state.members.count_failed_check(worker.node, worker.slot) >= FAILURES_UNTIL_QUARANTINE:
+    if not proven:
+        place = (worker.node, worker.slot)
+        is_first = recent_probation(state, place, now_s) is None
+        begin_probation(
+            state, place, Restriction.AVOIDED if is_first else Restriction.QUARANTINED, RETEST_S, now_s
+        )
+    elif state.members.count_failed_check(worker.node, worker.slot) >= FAILURES_UNTIL_QUARANTINE:
         state.members.quarantine([(worker.node, worker.slot)])
         state.persist("note", {"about": "quarantine", **body})
         state.exclude(worker.node, f"slot {worker.slot} failed its self-tests: {found}")

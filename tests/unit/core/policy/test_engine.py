@@ -169,7 +169,7 @@ def test_a_temperature_over_its_limit_for_two_windows_is_one_planned_migration()
     assert "temperature 93 (limit 90)" in decision["reason"]
     assert [body["cause"] for body in job.persisted("incident_closed")] == ["migration"]
     job.advance_time(100)
-    assert ("n0", 0) not in job.machine.state.free_slots()
+    assert job.machine.state.node_groups.avoids(("n0", 0), job.now_s)
     job.send(UndrainRequested(node="n0"))
     assert ("n0", 0) not in job.machine.state.members.quarantined
 
@@ -296,7 +296,8 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
     job.send(xid(95, slot=1))
     entries = [action for action in job.past if isinstance(action, Persist)]
     machine = JobMachine.resume(job.machine.config, entries)
-    assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_quarantined
+    assert machine.state.members.quarantined == {("n0", 1)} == machine.state.policy_quarantined
+    assert machine.state.node_groups.avoids(("n0", 0), job.now_s)
     machine.state.policy.restore(1.0)  # its clock was reset
     assert [rank for _, rank in machine.state.policy.spent] == [0, 1]
     rule = next(rule for rule in DEFAULT_RULES if rule.name == "slow-rank")
