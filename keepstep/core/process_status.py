@@ -1,10 +1,34 @@
-"""Convert a process status to an exit code or a description."""
+"""Convert a process status to an exit code or a description, and tell who may have caused an exit."""
 
 from __future__ import annotations
 
+import re
 import signal
 
+from keepstep import exit_codes
+
 OUT_OF_MEMORY = "the kernel ran out of memory"  # stored in ledgers and matched by `accounting.classify`
+# With these codes Keepstep ends a worker for its own reasons, or because of another process.
+KEEPSTEP_EXITS = (
+    exit_codes.EXIT_INTERNAL,
+    exit_codes.EXIT_FENCED,
+    exit_codes.EXIT_ORPHANED,
+    exit_codes.EXIT_TEMPFAIL,
+    exit_codes.EXIT_STRANDED,
+    exit_codes.EXIT_WARMUP_FAILED,
+    exit_codes.EXIT_PEER_LOST,
+)
+_PEER_ERROR = re.compile(
+    r"gloo.*(Connection (reset|refused)|Broken pipe|Read error|Write error|Socket closed|Timed out)"
+    r"|Connection closed by peer|ncclRemoteError|remote process exited|Dist(Network|Store)Error"
+    r"|not all ranks have arrived",
+    re.IGNORECASE,
+)
+
+
+def is_peer_error(text: str) -> bool:
+    """Return whether an error says that another rank has vanished or never arrived, which does not tell why."""
+    return _PEER_ERROR.search(text) is not None
 
 
 def exit_code_of(status: int | None) -> int:
@@ -32,5 +56,6 @@ def blame_for_exit(status: int | None, machine_error: str, *, is_starting: bool)
     """Return `by` for a job that an exit has ended. `is_starting` means that training is known not to have begun."""
     if status is None or status <= 0:
         return ""
-    is_own_error = status <= 128 and not machine_error  # a shell adds 128 to its child's signal
+    # A shell adds 128 to its child's signal.
+    is_own_error = status <= 128 and not machine_error and status not in KEEPSTEP_EXITS
     return "script" if is_starting and is_own_error else "exit"

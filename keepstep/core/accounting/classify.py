@@ -19,7 +19,7 @@ from typing import Any
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
-from keepstep.core.process_status import OUT_OF_MEMORY
+from keepstep.core.process_status import KEEPSTEP_EXITS, OUT_OF_MEMORY, is_peer_error
 from keepstep.core.scheduling.requeue import PREEMPTED, TIME_LIMIT
 from keepstep.core.state.checkpoints import UNSAVED
 from keepstep.core.state.incident import (
@@ -28,6 +28,7 @@ from keepstep.core.state.incident import (
     NAN,
     RESIZE,
     SCRIPT_ERROR,
+    SUSPICION,
     WARM_UP,
     loss_is_upper_bound,
 )
@@ -42,6 +43,15 @@ MAX_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
 _HARDWARE_ERROR = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
+# Keepstep's own reasons to stop a Slurm job, which look like a user's request in the ledger.
+_OWN_STOP = re.compile(
+    rf"{STOPPED_BECAUSE}(the batch host \S+ is lost|no node is running|no node has joined)"
+)
+# These end a job like a usage error, but the user has made no mistake.
+_OWN_REJECTION = re.compile(r"the agent failed: |no checkpoint in .* can be loaded")
+# Up to release 0.5.0, only a victim's reason named these two suspicions.
+_STALLED_GPU = "is considered failed (a kernel is stuck"
+_INACTIVE_RANK = "no CPU, I/O or collective activity"
 
 
 class Cause(enum.StrEnum):
@@ -105,6 +115,7 @@ class FailureRecord:
         health: The signal that the policy acted on.
         in_maintenance: All its victims were lost to planned work, such as on a node that was being drained.
         repeats: The earlier incident that already stands for the warning behind this migration.
+        refuted: Why the suspicion behind it turned out wrong, or empty.
         kernel: Kernel log lines from the affected nodes.
         places: Worker -> (node, slot).
         step_s: The average step time before the failure.
@@ -123,6 +134,7 @@ class FailureRecord:
     health: Mapping[str, Any] = field(default_factory=dict)
     in_maintenance: bool = False
     repeats: int | None = None
+    refuted: str = ""
     blame: Mapping[str, Any] = field(default_factory=dict)
     kernel: Sequence[str] = ()
     folders: Sequence[str] = ()
@@ -140,6 +152,10 @@ class FailureRecord:
         return self.incident.get("victims") or ()
 
     @property
+    def suspicion(self) -> Mapping[str, Any]:
+        return (self.incident.get("evidence") or {}).get(SUSPICION) or {}
+
+    @property
     def moves(self) -> Sequence[Mapping[str, Any]]:
         return (self.incident.get("evidence") or {}).get("moves") or ()
 
@@ -154,6 +170,7 @@ class Classification:
         exempt: Why it does not count, or empty.
         supported: The target applies to it.
         unverified: Why a recovery in transparent mode is not known to be exact. It still counts as resolved.
+        needless: Why the job would have continued without this recovery, or empty.
         wasted_gpu_s: Assumes one GPU per rank.
         at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
             If `steps_lost` is also 0, an unknown number of steps was lost.
@@ -168,6 +185,7 @@ class Classification:
     supported: bool
     resolved: bool
     unverified: str
+    needless: str
     steps_lost: int
     steps_recomputed: int
     stalled_s: float
@@ -199,8 +217,11 @@ def classify(record: FailureRecord) -> Classification:
     exact = bool(record.incident.get("bit_exact", True) or unverified or nothing_restored)
     denied = any(one.get("resolved") is False for one in record.corrections)
     kept = outcome in LOSSLESS_OUTCOMES and not lost and again <= MAX_RECOMPUTED and not denied
-    resolved = kept and exact
-    exempt = _exemption_reason(record, outcome, kept=kept, denied=denied)
+    needless = _why_needless(record, outcome)
+    resolved = kept and exact and not needless
+    # A recovery that Keepstep began without need is harmless only if it has also left the state as it was.
+    is_unfounded = bool(needless) or _was_only_inactive(record)
+    exempt = _exemption_reason(record, outcome, kept=kept and (exact or not is_unfounded), denied=denied)
     by_script = recorded[:2] == (Cause.SOFTWARE, HIGH)
     disputed = any(one["cause"] != Cause.SOFTWARE for one in _cause_corrections(record))
     return Classification(
@@ -213,6 +234,7 @@ def classify(record: FailureRecord) -> Classification:
         supported=outcome is not FailureOutcome.OBSERVED and (not by_script or (disputed and not resolved)),
         resolved=resolved,
         unverified=unverified,
+        needless=needless or "",
         steps_lost=lost,
         steps_recomputed=again,
         stalled_s=stalled_s,
@@ -238,7 +260,39 @@ def _exemption_reason(
     is_harmless = not (record.victims or record.incident.get("steps_lost") or denied)
     if record.incident.get("cause") == RESIZE and outcome is FailureOutcome.GROWN and is_harmless:
         return "the job grew without losing a step"
-    return _why_nothing_failed(record) if kept else None
+    if not kept:
+        return None
+    return "a needless recovery" if _why_needless(record, outcome) else _why_nothing_failed(record)
+
+
+def _why_needless(record: FailureRecord, outcome: FailureOutcome) -> str | None:
+    """Return the evidence that the job would have continued without the recovery, or None."""
+    if outcome is FailureOutcome.OBSERVED:
+        return None
+    if record.refuted:
+        return record.refuted
+    was_silent = record.suspicion.get("symptom") in ("stopped", "unreachable")
+    if was_silent and not record.victims and outcome in LOSSLESS_OUTCOMES:
+        return "the suspect returned before it was given up"
+    # After the script's own timeout, the job would have ended even though its nodes came back.
+    if outcome is not FailureOutcome.REPLICA or record.suspicion.get("timed_out"):
+        return None
+    replaced = record.incident.get("replacements")
+    if replaced is None or not record.victims:
+        return None
+    have_returned = all(
+        victim.get("cause") == "node" and str(victim.get("rank")) not in replaced for victim in record.victims
+    )
+    return "the node returned, and the same processes continued" if have_returned else None
+
+
+def _was_only_inactive(record: FailureRecord) -> bool:
+    """Return whether running ranks were killed before the script's timeout, and nothing else was lost."""
+    if not record.victims or any(victim.get("cause") != "suspicion" for victim in record.victims):
+        return False
+    if record.suspicion:
+        return record.suspicion.get("symptom") == "inactive" and not record.suspicion.get("timed_out")
+    return all(_INACTIVE_RANK in str(victim.get("reason")) for victim in record.victims)
 
 
 def _failure_at_stop(record: FailureRecord) -> str | None:
@@ -246,7 +300,9 @@ def _failure_at_stop(record: FailureRecord) -> str | None:
     reason = str(record.end.get("reason", ""))
     if record.stalled_at_stop_s:
         return f"no step for {record.stalled_at_stop_s:.0f} s, then {reason}"
-    return reason if record.end.get("by") == "stop" and UNSAVED in reason else None
+    return (
+        reason if record.end.get("by") == "stop" and (UNSAVED in reason or _OWN_STOP.match(reason)) else None
+    )
 
 
 _NO_FAULT = {
@@ -266,6 +322,8 @@ def _why_nothing_failed(record: FailureRecord) -> str | None:
         victim.get("cause") == EXCEPTION for victim in record.victims
     ):
         return "an exception did not recur, and nothing shows a fault"
+    if _was_only_inactive(record):
+        return "a rank was inactive for less than the script's timeout, and nothing shows a fault"
     if record.incident.get("cause") == NAN and not record.victims:
         return "a NaN did not recur, and nothing shows a fault"
     if not record.in_maintenance and (record.incident.get("cause") != "migration" or record.victims):
@@ -334,10 +392,12 @@ def _cause(record: FailureRecord) -> Finding:
     if not record.incident:
         evidence = _failure_at_stop(record)
         return _cause_of_end(record.end) if evidence is None else (Cause.UNKNOWN, LOW, evidence)
+    if record.refuted:
+        return Cause.UNKNOWN, LOW, f"Keepstep's suspicion was wrong: {record.refuted}"
     if _warned_of_fault(record) or (record.health and (record.in_maintenance or not record.victims)):
         return _cause_of_signal(record.health)
     if (record.incident.get("evidence") or {}).get(SCRIPT_ERROR):
-        return Cause.SOFTWARE, HIGH, str(record.incident.get("reason", ""))
+        return _cause_of_exception(str(record.incident.get("reason", "")))
     if (again := _repeated_failure(record)) is not None:
         return again
     if line := _kernel_fault(record):
@@ -354,7 +414,7 @@ def _cause(record: FailureRecord) -> Finding:
             return _cause_of_migration(record, reason)
         case "resize":
             return Cause.SCHEDULER, MEDIUM, reason
-        case "hardware":
+        case "hardware" if _STALLED_GPU not in reason:
             return Cause.HARDWARE, MEDIUM, reason
         case "node":
             return Cause.HOST, MEDIUM, reason
@@ -368,12 +428,12 @@ def _cause(record: FailureRecord) -> Finding:
 
 
 def _cause_of_signal(health: Mapping[str, Any]) -> Finding:
-    """Classify by the signal that the policy acted on. Only a fault or a slow rank can be the hardware's."""
+    """Classify by the signal that the policy acted on. Only a fault can be the hardware's."""
     source = str(health.get("source"))
     because = f"{source}: {health.get('kind')} {health.get('detail', '')}"
     cause, confidence = {
         Meaning.FAULT: (_CAUSE_BY_SOURCE.get(source, Cause.HARDWARE), HIGH),
-        Meaning.SLOW: (Cause.HARDWARE, LOW),
+        Meaning.SLOW: (Cause.UNKNOWN, LOW),
         Meaning.PLANNED: (Cause.OPERATOR, HIGH),
         Meaning.UNCLEAR: (Cause.UNKNOWN, LOW),
     }[meaning_of(health)]
@@ -383,7 +443,9 @@ def _cause_of_signal(health: Mapping[str, Any]) -> Finding:
 def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     """Classify a job that failed without an incident."""
     reason, by = str(end.get("reason", "")), end.get("by")
-    if by == "script" or (by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS):
+    if by == "script":
+        return _cause_of_exception(reason)
+    if by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS and not _OWN_REJECTION.match(reason):
         return Cause.SOFTWARE, HIGH, reason
     if by != "stop":
         return Cause.UNKNOWN, LOW, reason
@@ -391,15 +453,29 @@ def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     return Cause.SCHEDULER if by_scheduler else Cause.OPERATOR, HIGH, reason
 
 
+def _cause_of_exception(reason: str) -> Finding:
+    """A rank that has waited in vain may have waited for a dead node or GPU, so that proves no error of the script."""
+    return (Cause.UNKNOWN, LOW, reason) if is_peer_error(reason) else (Cause.SOFTWARE, HIGH, reason)
+
+
+def _failed_by_itself(victim: Mapping[str, Any]) -> bool:
+    """Return whether a victim's own code failed. SIGKILL comes from outside, and Keepstep also ends workers."""
+    reason = str(victim.get("reason"))
+    if victim.get("cause") == "hardware":
+        return not (_STALLED_GPU in reason or " was declared lost: " in reason or is_peer_error(reason))
+    return victim.get("cause") == "death" and victim.get("status") not in (-signal.SIGKILL, *KEEPSTEP_EXITS)
+
+
 def _repeated_failure(record: FailureRecord) -> Finding | None:
-    """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
-    outside. In transparent mode, so are failures of restored workers alone, which Keepstep may have caused.
+    """Detect identical failures at one step on several slots.
+
+    In transparent mode, failures of restored workers alone do not count, because Keepstep may have caused them.
     """
     restored = (record.incident.get("evidence") or {}).get(WARM_UP)
     first_lost = {victim.get("rank"): victim["worker"] for victim in reversed(record.victims)}
     same: dict[tuple[Any, ...], list[int]] = {}
     for victim in record.victims:
-        if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
+        if _failed_by_itself(victim):
             key = (victim.get("rank"), victim.get("step"), victim.get("cause"), victim.get("status"))
             same.setdefault(key, []).append(int(victim["worker"]))
     for (rank, step, *_), workers in same.items():
@@ -421,6 +497,8 @@ def _cause_of_migration(record: FailureRecord, reason: str) -> Finding:
 
 
 def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:
+    if record.suspicion.get("symptom") == "stalled":
+        return Cause.UNKNOWN, LOW, reason
     worker = str(record.victims[0]["worker"]) if record.victims else ""
     state = ((record.incident.get("evidence") or {}).get(worker) or {}).get("state")
     if state == "T":
@@ -433,7 +511,7 @@ def _cause_of_death(record: FailureRecord, reason: str) -> Finding:
     if OUT_OF_MEMORY in reason:
         return Cause.HOST, MEDIUM, reason
     status = record.victims[0].get("status") if record.victims else None
-    if status is None:
+    if status is None or status in KEEPSTEP_EXITS:
         return Cause.UNKNOWN, LOW, reason
     if -status in STOP_SIGNALS:
         return Cause.SCHEDULER, MEDIUM, reason

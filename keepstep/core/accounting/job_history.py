@@ -13,6 +13,7 @@ from typing import Any
 
 from keepstep.core.accounting.attribution import Attribution
 from keepstep.core.accounting.classify import FailureRecord
+from keepstep.core.state.incident import REFUTED_NOTE
 
 SILENT_S = 24 * 3600.0
 Line = tuple[int, float, str, Mapping[str, Any]]  # sequence, Unix time in seconds, kind, body
@@ -183,6 +184,9 @@ class _Reader:
                 self._stalled_at_stop_s = float(body["seconds"])
             case "left":
                 self.history.nodes.turn(str(body["node"]), None, time_s)
+            case about if about == REFUTED_NOTE and (record := self._by_number.get(int(body["incident"]))):
+                record.entries.append(sequence)
+                record.refuted = str(body["reason"]) or "the suspicion was wrong"
             case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
                 nodes = body.get("nodes") or ()
                 record.entries.append(sequence)

@@ -7,6 +7,7 @@ from itertools import islice
 
 from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.checkpointing.own_checkpoints import own_saves_since
+from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.first_start import (
     assign_ranks,
@@ -52,6 +53,8 @@ def restart_all_ranks(
     The restart budget applies only if it is `counted`, and not if the job is about to shrink.
     """
     assert state.incident is not None
+    if state.incident.cause == "complaint":
+        blame_missing_nodes(state, now_s)
     state.incident.resolution = resolution
     counted = counted and not smaller_size(state)
     if counted and not may_restart_all(state, now_s):

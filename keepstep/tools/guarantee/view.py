@@ -127,7 +127,7 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
     warnings = [[text] for text in report.get("warnings", ())]
     return [
         *([Section(title="Ambiguous terms", head=("reading",), rows=warnings)] if warnings else ()),
-        _rates(report["total"], report["unverified"]),
+        _rates(report["total"], report["unverified"], report["needless_recoveries"]),
         _years(report),
         _costs(report),
         *_checkpoints(report["checkpoints"]),
@@ -190,7 +190,7 @@ def _ledgers(ledgers: Sequence[Mapping[str, Any]]) -> Section:
     return Section(title="Ledgers", text=text, head=head, rows=rows)
 
 
-def _rates(total: Mapping[str, Any], unverified: int) -> Section:
+def _rates(total: Mapping[str, Any], unverified: int, needless: int) -> Section:
     names = (
         ("all failures", "failures", "resolved", "rate_of_all"),
         ("supported failures", "supported_failures", "resolved_supported", "rate_of_supported"),
@@ -209,6 +209,10 @@ def _rates(total: Mapping[str, Any], unverified: int) -> Section:
             f"Unverified: {unverified} of the resolved failures. They lost no progress, but transparent mode's "
             "checks had not shown that such a recovery is bit-exact."
         )
+    text.append(
+        f"Needless recoveries: {needless}. A recovery on a suspicion that turned out wrong is never a resolved "
+        "failure, and is an unresolved one if it cost progress."
+    )
     return Section(
         title="Failures",
         text=text,
@@ -310,6 +314,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
     cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} retried"
     evidence = [f"entries {_runs(one['entries'])}", *map(str, filter(None, [one["blame"]])), *one["files"]]
     evidence += [f"unverified: {one['unverified']}"] if one["unverified"] else []
+    evidence += [f"needless: {one['needless']}"] if one["needless"] else []
     evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
     because = "" if one["because"] == one["reason"] else f": {one['because']}"
     return [

@@ -10,16 +10,17 @@ from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.ending.early_exit import end_or_check_again
 from keepstep.core.job.ending.step_mismatch import diagnose_truncation
+from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.restart_budget import may_restart_all
-from keepstep.core.job.protection.self_checks import count_lost_steps, protection
+from keepstep.core.job.protection.self_checks import count_lost_steps, protection, why_unrecoverable
 from keepstep.core.job.restarts_in_place import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks, try_another_size
-from keepstep.core.process_status import describe_status, exit_code_of
+from keepstep.core.process_status import describe_status, exit_code_of, is_peer_error
 from keepstep.core.state.incident import MAX_TRACEBACK_CHARS, SCRIPT_ERROR, TRACEBACK
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import FINISHED, PendingExit
@@ -57,6 +58,10 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
     training = not state.lifecycle.restarting and not state.lifecycle.finishing
     if training and _saves_after_failure(state, replace(ending, exit_code=code), now_s):
         return
+    # Libraries such as Hydra turn every exception into exit code 1.
+    may_lack_peer = is_peer_error(ending.reason) or (ending.by == "exit" and code == 1)
+    if may_lack_peer and (loss := blame_missing_nodes(state, now_s)):
+        ending = replace(ending, reason=f"{loss}; then {ending.reason}", by="")
     requested = state.transparent and not state.config.default_restart_budget
     if not (requested and training and may_restart_all(state, now_s)):
         end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
@@ -264,7 +269,10 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
 def _hardware_failed(state: JobState, worker: Worker, event: ScriptFailed, now_s: float) -> None:
     """Replace the rank. The log gets one line, and the incident keeps the traceback of its first such error."""
     text = f"failed with a hardware error ({error_line(event.summary)})"
-    count_slot_failure(state, worker, now_s, conclusive=True)
+    lacks_peer = is_peer_error(event.summary)
+    if lacks_peer and (not state.progress.setup_over or why_unrecoverable(state, [worker.number])):
+        blame_missing_nodes(state, now_s)
+    count_slot_failure(state, worker, now_s, conclusive=not lacks_peer, proven=not lacks_peer)
     member_lost(state, worker, "hardware", text, now_s, None, event.summary)
     state.kill(event.worker, event.summary)
     if state.lifecycle.over is not None or state.recovery.unrestorable:

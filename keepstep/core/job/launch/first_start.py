@@ -7,8 +7,10 @@ and fails when one does not.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Sequence
 
+from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.protection.self_checks import why_no_mode
 from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
@@ -19,6 +21,8 @@ from keepstep.exit_codes import EXIT_USAGE
 
 NOTICE_S = 10.0
 STARTING_S = 300.0  # for a script that can choose a mode: imports from a shared file system take minutes
+# A rank is lost with its node, or fails without its peer: gloo raises an exception, and NCCL's watchdog aborts.
+NODE_LOSS_STATUSES = (None, 1, -signal.SIGABRT)
 NOTICE = "until it does, the job runs unprotected, as under torchrun, and spares are not used"
 
 
@@ -113,13 +117,17 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
         f"{_name(state, worker)} {describe_status(worker.status)}{error}{when}: "
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
+    loss = blame_missing_nodes(state, now_s) if worker.status in NODE_LOSS_STATUSES else None
+    if loss is not None:
+        reason = loss if worker.status is None else f"{loss}; then {reason}"
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:
         # A script that cannot choose a mode, or has not for minutes, may have been training.
         can_choose = config.expects_init or config.transparent
         is_starting = can_choose and launch.notice_at_s is not None
         by = blame_for_exit(worker.status, worker.machine_error, is_starting=is_starting)
-        state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
+        state.end(exit_code_of(worker.status) or 1, reason, now_s, by="" if loss else by)
         return
+    state.close_incident(now_s, "rollback")
     launch.restart_count += 1
     launch.relaunching = True
     state.members.launch.idle_until_s = None

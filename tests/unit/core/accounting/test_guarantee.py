@@ -246,7 +246,7 @@ def test_manual_migration_is_not_a_failure() -> None:
     [
         ("kernel", "xid", Cause.HARDWARE, True),
         ("infiniband", "link_down", Cause.NETWORK, True),
-        ("straggler", "slow_rank", Cause.HARDWARE, False),
+        ("straggler", "slow_rank", Cause.UNKNOWN, False),
     ],
 )
 def test_policy_migration_counts_unless_it_is_for_a_straggler(
