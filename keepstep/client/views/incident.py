@@ -19,6 +19,7 @@ from keepstep.core.state.incident import (
     announced_after_s,
     loss_is_upper_bound,
 )
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted, size
 from keepstep.escaping import for_terminal
 from keepstep.ledger.incidents import labeled_phases, resumed_inexactly
@@ -58,11 +59,16 @@ def format_outcome(incident: Mapping[str, Any]) -> str:
         return f"{_outcome(incident)}: {would}"
     if incident["state"] == "open":
         return _outcome(incident)
-    lost, again = incident.get("steps_lost", 0), incident.get("steps_recomputed", 0)
+    lost = _steps_lost(incident)
+    again = incident.get("steps_recomputed", 0)
     total = _seconds(incident.get("total_s"))
-    return (
-        f"{_outcome(incident)}: {total}, {_bound(incident)}{counted(lost, 'step')} lost, {again} recomputed"
-    )
+    steps = counted(lost, "step") if isinstance(lost, int) else "an unknown number of steps"
+    return f"{_outcome(incident)}: {total}, {_bound(incident)}{steps} lost, {again} recomputed"
+
+
+def _steps_lost(incident: Mapping[str, Any]) -> int | str:
+    is_unknown = (incident.get("evidence") or {}).get(STEPS_UNKNOWN)
+    return "unknown" if is_unknown else int(incident.get("steps_lost", 0))
 
 
 def _bound(incident: Mapping[str, Any]) -> str:
@@ -109,7 +115,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "assumed": _assumed_constant(incident),
         "restarted": _restarted_in_place(incident),
         "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
-        "steps lost": f"{_bound(incident)}{incident.get('steps_lost', 0)}",
+        "steps lost": f"{_bound(incident)}{_steps_lost(incident)}",
         "recomputed": incident.get("steps_recomputed", 0),
         "copied": _copied(incident),
         "to do": _suggested_action(incident),

@@ -14,6 +14,7 @@ from typing import Any
 from keepstep.core.accounting.attribution import Attribution
 from keepstep.core.accounting.classify import FailureRecord
 from keepstep.core.state.incident import REFUTED_NOTE
+from keepstep.core.state.launch import STEPS_UNKNOWN
 
 SILENT_S = 24 * 3600.0
 Line = tuple[int, float, str, Mapping[str, Any]]  # sequence, Unix time in seconds, kind, body
@@ -102,6 +103,7 @@ class _Reader:
         self._places: dict[int, tuple[str, int]] = {}
         self._world_s = 0.0  # when the script last started
         self._stalled_s = 0.0  # time in incidents since then
+        self._launched_s = 0.0  # when the ranks' processes last started
         self._last = 0
         self._is_test = False
         self._stalled_at_stop_s = 0.0
@@ -154,6 +156,8 @@ class _Reader:
         if not record.step_s:
             steps = max((int(victim.get("step", 0)) for victim in record.victims), default=0)
             record.step_s = self._pace(record.time_s, steps)
+        if (body.get("evidence") or {}).get(STEPS_UNKNOWN):
+            record.uncounted_s = record.time_s - self._launched_s
         if record.closed:
             self._stalled_s += min(float(body.get("total_s") or 0.0), time_s - self._world_s)
         for victim in record.victims:
@@ -178,6 +182,8 @@ class _Reader:
                     self._saved = (int(body["step"]), time_s - float(body["seconds"]))
                     if body.get("trigger") == "stop":  # the ranks have reached another step after all
                         self._stalled_at_stop_s = 0.0
+            case "launch":
+                self._launched_s = time_s
             case "resize":
                 self.history.sizes.append((time_s, int(body["world_size"])))
             case "stalled_at_stop":

@@ -257,7 +257,11 @@ def _years(report: Mapping[str, Any]) -> Section:
 def _costs(report: Mapping[str, Any]) -> Section:
     most = " at most" if report["at_most"] else ""
     truncated = sum(one["counted"] and _lost_steps_unknown(one) for one in report["incidents"])
-    rest = f", plus all steps of {counted(truncated, 'job')} whose ledger stops abruptly" if truncated else ""
+    rest = (
+        f", plus all steps of {counted(truncated, 'job')} whose ledger stops abruptly or counts none"
+        if truncated
+        else ""
+    )
     gpu_time = report["gpu_time"]
     rows = [
         ["steps lost", f"{report['steps_lost']}{most}{rest}"],

@@ -83,7 +83,8 @@ def test_every_cost_formula_is_listed_with_its_source() -> None:
 def test_every_built_in_rule_is_listed() -> None:
     for rule in DEFAULT_RULES:
         row = row_of(reference("policy.md"), f"| `{rule.name}` |")
-        assert f"| {rule.action.value} | {rule.quarantine} | {generate.escape(rule.why)} |" in row
+        probation = f", probation of {rule.probation_s:g} s" if rule.probation_s else ""
+        assert f"| {rule.action.value} | {rule.quarantine}{probation} | {generate.escape(rule.why)} |" in row
         assert set(map(str, rule.codes)) <= set(re.findall(r"\d+", row))
 
 

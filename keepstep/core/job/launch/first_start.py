@@ -14,7 +14,7 @@ from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.protection.self_checks import why_no_mode
 from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.launch import BEFORE_INIT, STEPS_UNKNOWN
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker
 from keepstep.exit_codes import EXIT_USAGE
@@ -118,7 +118,8 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
     loss = blame_missing_nodes(state, now_s) if worker.status in NODE_LOSS_STATUSES else None
-    if loss is not None:
+    if loss is not None and state.incident is not None:
+        state.incident.evidence[STEPS_UNKNOWN] = not launch.mode
         reason = loss if worker.status is None else f"{loss}; then {reason}"
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:
         # A script that cannot choose a mode, or has not for minutes, may have been training.

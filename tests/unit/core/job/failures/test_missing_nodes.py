@@ -120,6 +120,7 @@ def test_missing_node_explains_an_exit_in_a_job_without_a_mode(event, start, res
     job.die(0, 1)
     assert_node_is_blamed(job)
     assert bool(job.persisted("end")) != restarts
+    assert only(job).at_most and only(job).wasted_gpu_s > 0
 
 
 def test_missing_node_explains_a_failure_report_in_the_setup():
