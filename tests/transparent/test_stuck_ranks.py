@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+import psutil
 import pytest
 
+from keepstep.tools.local_job import workers_of
+from tests.support.job import KEEPSTEP, Job
 from tests.transparent.harness import JobDescription, Outcome, run_protected
 from tests.transparent.harness.servers import prefork_socket
 
@@ -36,6 +42,28 @@ def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempP
         }
     faults = [fault for case, future in futures.items() if (fault := _fault(case, future.result()))]
     assert not faults, "\n".join(faults)
+
+
+def test_a_suspension_does_not_count_towards_the_timeout_of_a_collective(tmp_path: Path) -> None:
+    job = Job(tmp_path / "run", tmp_path / "console.txt", 180)
+    script = Path(__file__).parent / "scripts" / "stuck.py"
+    options = ("--nproc-per-node", "2", "--spares", "0", "--log-dir", str(job.run_dir))
+    job.launch([*KEEPSTEP, "run", *options, str(script), "suspension"], os.environ, cwd=tmp_path)
+    try:
+        job.until(lambda: len(list(tmp_path.glob("waiting-*"))) == 2, "the ranks to wait")
+        time.sleep(1)
+        processes = [psutil.Process(job.process.pid), *workers_of(job.run_dir).values()]
+        for process in processes:
+            process.suspend()
+        time.sleep(16)
+        for process in reversed(processes):
+            process.resume()
+        time.sleep(2)
+        (tmp_path / "resumed").touch()
+        assert job.exit_codes() == [0] and not job.ledger("incident"), job.output
+    finally:
+        job.process.kill()
+        job.process.wait()
 
 
 def _fault(case: str, outcome: Outcome) -> str:

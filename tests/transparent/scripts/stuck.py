@@ -65,6 +65,11 @@ def before_forward(step):
         until_s = time.monotonic() + 14
         while time.monotonic() < until_s:
             work_a_little()
+    if CASE == "suspension":
+        open(f"waiting-{rank}", "w").close()
+        while rank == 0 and not os.path.exists("resumed"):
+            work_a_little()
+        dist.all_reduce(torch.zeros(1), async_op=True).wait(timedelta(seconds=15))
     if CASE == "evaluation":  # both receives stay open, and rank 1 blocks in its own
         received = dist.irecv(torch.zeros(1), src=peer)
         if rank == 0:
