@@ -11,6 +11,7 @@ INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-comp
 TEST_FLAGS ?=
 DEMO_FLAGS ?=
 SOAK_KILLS ?= 50
+SOAK_PROCESSES ?= 5
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
 CUDA_VENV ?= build/venv-cuda
@@ -92,7 +93,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu soak-world fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
+	soak soak-gpu soak-world soak-healthy fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
 	cuda-legacy pythons torch plain gate extended newest all)
 
 help:
@@ -123,6 +124,7 @@ help:
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make soak-gpu  $(SOAK_FAULTS) faults of GPU clusters and 12 in Megatron, on the stub (SOAK_FAULTS=n SEED=n)"
 	@echo "make soak-world  78 faults, between which files and machines change (root; JOBS='0 3' CHANGES='tmp data' SEED=n)"
+	@echo "make soak-healthy  78 pauses, outages and other disturbances without a fault (root; SOAK_PROCESSES=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
@@ -313,6 +315,14 @@ soak-gpu: venv-cuda venv-cuda-legacy
 soak-world: venv
 	$(RUN)/python -m tests.chaos.campaign --profile world --job $(or $(JOBS),0 1 2 3 4 5) \
 	  $(if $(CHANGES),--changes $(CHANGES)) $(if $(SEED),--seed $(SEED))
+
+HEALTHY_CAMPAIGN = -m tests.chaos.campaign --rounds 6 --processes $(SOAK_PROCESSES) $(if $(SEED),--seed $(SEED))
+
+soak-healthy: venv venv-cuda
+	status=0; \
+	CUDA_VISIBLE_DEVICES= $(RUN)/python $(HEALTHY_CAMPAIGN) --profile healthy || status=1; \
+	$(CUDA_VENV)/bin/python -m tests.cuda.stub $(HEALTHY_CAMPAIGN) --profile healthy-gpu || status=1; \
+	exit $$status
 
 fuzz: venv
 	KEEPSTEP_FUZZ=$(FUZZ_INPUTS) $(RUN)/python -m pytest tests/unit/wire/test_fuzz.py -n 3 --timeout 0

@@ -1,4 +1,4 @@
-"""A tiny real file system, for disk-full tests."""
+"""Tiny real file systems, which tests can fill or freeze."""
 
 from __future__ import annotations
 
@@ -24,6 +24,33 @@ def tiny_disk(place: Path, size: str) -> Iterator[Path]:
         yield place
     finally:
         subprocess.run(["umount", str(place)], check=True)
+
+
+@contextlib.contextmanager
+def freezable_disk(place: Path, size: str) -> Iterator[Path]:
+    """Like `tiny_disk`, but with ext4 on a loop device, because a tmpfs cannot be frozen."""
+    place.mkdir()
+    image = place.with_suffix(".image")
+    for command in (["mkfs.ext4", "-q", image, size], ["mount", "-o", "loop", image, place]):
+        if not shutil.which(command[0]) or subprocess.run(command, capture_output=True).returncode:
+            skip_or_fail("mount", f"cannot mount ext4 on a loop device here: {command[0]} failed")
+    try:
+        yield place
+    finally:
+        subprocess.run(["umount", "--lazy", place], check=True)  # killed processes may still be exiting
+        image.unlink()
+
+
+@contextlib.contextmanager
+def frozen(disk: Path) -> Iterator[None]:
+    """Block all writes to a `freezable_disk` uninterruptibly, as a file server that hangs does."""
+    # For any other directory, fsfreeze would freeze the file system that contains it.
+    assert disk.is_mount() and disk.with_suffix(".image").exists(), f"{disk} is no freezable disk"
+    try:
+        subprocess.run(["fsfreeze", "--freeze", disk], check=True)
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)
 
 
 def fill(disk: Path) -> Callable[[], None]:

@@ -11,7 +11,7 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -147,6 +147,18 @@ class Network(Namespaces):
     def heal(self, name: str) -> None:
         """Undo `cut`, `drop_from` and `drop_to`."""
         self._port(name, "learning on locked off flood on bcast_flood on mcast_flood on")
+
+    @contextlib.contextmanager
+    def split(self, names: Collection[str]) -> Iterator[None]:
+        """Let these hosts reach only each other for a while, as if their switch had lost its uplink."""
+        batch = ("ip", "-n", self.space("hub"), "-batch", "-")
+        moves = [f"link set p-{name} master br1" for name in names]
+        run_tool(*batch, lines=["link add br1 up type bridge", *moves])
+        try:
+            yield
+        finally:
+            returns = [f"link set p-{name} master br0" for name in names]
+            run_tool(*batch, lines=[*returns, "link del br1"])
 
     def _port(self, name: str, settings: str) -> None:
         _bridge(*f"-n {self.space('hub')} link set dev p-{name} {settings}".split())

@@ -3,6 +3,7 @@
 `--profile gpu` injects the faults of GPU clusters instead (tests/cuda/campaign). That needs the CUDA stub, not root.
 `--profile megatron` injects those into a Megatron job on one hardware queue.
 `--profile world` changes files and machines between the faults (tests/chaos/campaign/world).
+`--profile healthy` disturbs jobs without any fault (tests/chaos/campaign/healthy), and `healthy-gpu` does so on the stub.
 
 The seed fixes the faults and their order, but not their exact timing. A job that fails prints the command that
 repeats it, and the campaign continues with the next.
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import functools
 import itertools
+import multiprocessing
 import random
 import signal
 import sys
@@ -21,6 +23,10 @@ import traceback
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
+from tests.chaos.campaign.healthy import plan as healthy_plan
+from tests.chaos.campaign.healthy.run import HealthyCampaign
 from tests.chaos.campaign.plan import draw
 from tests.chaos.campaign.run import Campaign
 from tests.chaos.campaign.world import plan as world_plan
@@ -36,31 +42,56 @@ PROFILES = {
     "gpu": (gpu_plan.draw, GpuCampaign),
     "megatron": (gpu_plan.draw_megatron, GpuCampaign),
     "world": (world_plan.draw, WorldCampaign),
+    "healthy": (healthy_plan.draw, HealthyCampaign),
+    "healthy-gpu": (healthy_plan.draw_gpu, HealthyCampaign),
+}
+# The other profiles run jobs until they have injected --faults.
+DEFAULT_JOBS = {
+    "healthy": range(len(healthy_plan.CPU_JOBS)),
+    "healthy-gpu": range(len(healthy_plan.GPU_JOBS)),
 }
 log = functools.partial(print, flush=True)
 
 
-def run_jobs(arguments: argparse.Namespace, seed: int, folder: Path) -> Counter[str]:
+def run_job(arguments: argparse.Namespace, seed: int, folder: Path, number: int) -> Counter[str]:
     totals: Counter[str] = Counter()
     draw_plan, campaign = PROFILES[arguments.profile]
     options = f"--profile {arguments.profile} --seed {seed} --rounds {arguments.rounds}"
     if arguments.changes:
         draw_plan = functools.partial(draw_plan, changes=arguments.changes)
         options += f" --changes {' '.join(arguments.changes)}"
+    plan = draw_plan(seed, number, arguments.rounds)
+    log_job = functools.partial(log, f"job {number}:")
+    log_job(plan)
+    try:
+        campaign(plan, folder / f"job-{number}", totals, log_job).run()
+    # A job that has ended early can also make an injection fail. pytest's exceptions report a missing tool.
+    except (Exception, pytest.skip.Exception, pytest.fail.Exception):
+        totals["failed"] += 1
+        log_job(f"FAILED: {traceback.format_exc(limit=-3)}")
+        log_job(f"logs: {folder / f'job-{number}'}")
+        log_job(f"repeat: {COMMAND} {options} --job {number}")
+    return totals
+
+
+def run_jobs(arguments: argparse.Namespace, seed: int, folder: Path) -> Counter[str]:
+    totals: Counter[str] = Counter()
+    run = functools.partial(run_job, arguments, seed, folder)
+    if arguments.processes > 1:
+        # After Ctrl-C the pool sends SIGTERM, which would interrupt a cleanup that SIGINT had begun.
+        context = multiprocessing.get_context("fork")
+        with context.Pool(arguments.processes, signal.signal, (signal.SIGINT, lambda *_: None)) as pool:
+            for counts in pool.imap_unordered(run, arguments.job):
+                totals.update(counts)
+            pool.close()
+            pool.join()
+        return totals
     for number in arguments.job or itertools.count():
-        if not arguments.job and (
-            totals["faults"] >= arguments.faults or totals["failed"] >= MAX_FAILED_JOBS
-        ):
-            break
-        plan = draw_plan(seed, number, arguments.rounds)
-        log(f"job {number}: {plan} ({totals['faults']} faults so far)")
-        try:
-            campaign(plan, folder / f"job-{number}", totals, log).run()
-        except Exception:  # a job that has ended early can also make an injection fail
-            totals["failed"] += 1
-            log(f"FAILED: {traceback.format_exc(limit=-3)}")
-            log(f"logs: {folder / f'job-{number}'}")
-            log(f"repeat: {COMMAND} {options} --job {number}")
+        if not arguments.job:
+            if totals["faults"] >= arguments.faults or totals["failed"] >= MAX_FAILED_JOBS:
+                break
+            log(f"{totals['faults']} faults so far")
+        totals.update(run(number))
     return totals
 
 
@@ -75,7 +106,11 @@ def main() -> int:
     )
     parser.add_argument("--rounds", type=int, default=10, help="rounds of faults per job [%(default)s]")
     parser.add_argument("--keep", type=Path, help="parent of the run directories [default: a temporary one]")
+    parser.add_argument("--processes", type=int, default=1, help="jobs that run at once [%(default)s]")
     arguments = parser.parse_args()
+    arguments.job = arguments.job or DEFAULT_JOBS.get(arguments.profile)
+    if arguments.processes > 1 and not arguments.job:
+        parser.error("--processes needs --job")
     if arguments.changes and arguments.profile != "world":
         parser.error("--changes needs --profile world")
     seed = random.SystemRandom().randrange(1_000_000) if arguments.seed is None else arguments.seed

@@ -34,7 +34,7 @@ class Site:
     def __init__(self, plan: JobPlan, folder: Path, net: Network, stack: contextlib.ExitStack) -> None:
         self._plan, self._folder, self._net, self._stack = plan, folder, net, stack
         self._disks = stack.enter_context(contextlib.ExitStack())  # unmounted after all processes have ended
-        self._checkpoints = self._disks.enter_context(_disk(folder / "checkpoints"))
+        self._checkpoints = self._disks.enter_context(kept_disk(folder / "checkpoints"))
         script = SCRIPTS / ("aware.py" if plan.mode == "aware" else "plain.py")
         place = net.controller()
         net.add(OPERATOR)
@@ -94,18 +94,18 @@ class Site:
             self.controller_dir().path / "console.txt",
         )
         text = "".join(path.read_text(errors="replace") for path in consoles if path.exists())
-        _resume([worker for worker in self._stopped if f"kill -CONT {worker.pid} " in text])
+        resume([worker for worker in self._stopped if f"kill -CONT {worker.pid} " in text])
         for name, node in self.live.items():
             if (warnings := text.count(f"node {name} is frozen")) > self._thawed.get(name, 0):
                 self._thawed[name] = warnings
-                _resume(node.processes())
+                resume(node.processes())
 
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self.job.nodes)}"
         address, prefix = self._net.add(name), self._net.inside(name)
         node = self.job.add(name, slots=1, spare=spare, address=address, prefix=prefix, start=False)
         node.folder.mkdir()
-        self._disks.enter_context(_disk(node.run_dir))
+        self._disks.enter_context(kept_disk(node.run_dir))
         node.start()
         self.live[name] = node
 
@@ -147,7 +147,7 @@ class Site:
             case "freeze node":
                 frozen = node.processes()  # a controller among them may outlive the agent
                 node.stop()
-                return None, lambda: _resume([*frozen, *node.processes()])
+                return None, lambda: resume([*frozen, *node.processes()])
             case "partition node":
                 self._net.cut(name)
                 return None, lambda: self._net.heal(name)
@@ -194,11 +194,11 @@ def site(plan: JobPlan, folder: Path) -> Iterator[Site]:
 
 
 @contextlib.contextmanager
-def _disk(place: Path) -> Iterator[Path]:
+def kept_disk(place: Path, mount: Callable = tiny_disk) -> Iterator[Path]:
     """Mount a small disk, and keep a copy of its files for debugging."""
     copy = place.with_suffix(".copy")
     try:
-        with tiny_disk(place, "32m"):
+        with mount(place, "32m"):
             try:
                 yield place
             finally:
@@ -209,7 +209,7 @@ def _disk(place: Path) -> Iterator[Path]:
             copy.replace(place)
 
 
-def _resume(processes: list[psutil.Process]) -> None:
+def resume(processes: list[psutil.Process]) -> None:
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.resume()

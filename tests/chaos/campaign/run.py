@@ -115,7 +115,7 @@ class Campaign:
         return self._site.get("/api/status")
 
     def _steps(self) -> list[int]:
-        return [lines[-1][0] if lines else 0 for lines in read_results(self._folder, self._plan.ranks)]
+        return read_steps(self._folder, self._plan.ranks)
 
     def _advance(self, steps: int) -> None:
         target = max(self._steps()) + steps
@@ -209,8 +209,18 @@ def _is_inexact(incident) -> bool:
 
 
 def _permit(folder: Path, text: str) -> None:
-    (folder / "permit.draft").write_text(text)
-    (folder / "permit.draft").replace(folder / "permit")
+    write_atomically(folder / "permit", text)
+
+
+def write_atomically(path: Path, text: str) -> None:
+    draft = path.with_suffix(".draft")
+    draft.write_text(text)
+    draft.replace(path)
+
+
+def read_steps(folder: Path, ranks: int) -> list[int]:
+    """Return the newest step that each rank has recorded."""
+    return [lines[-1][0] if lines else 0 for lines in read_results(folder, ranks)]
 
 
 def read_results(folder: Path, ranks: int) -> Results:

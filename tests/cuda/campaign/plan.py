@@ -12,6 +12,7 @@ from tests.support.lanes import ROOT
 NODES = 2
 RANKS_PER_NODE = 2
 RANKS = NODES * RANKS_PER_NODE
+STEPS_PER_EPOCH = 6  # of the plain loop
 JOBS = list(product(("own_loop", "with_trainer", "with_lightning"), ("ddp", "fsdp", "hsdp")))
 
 # The campaign delivers these four itself. Each other form is a function in forms.py.

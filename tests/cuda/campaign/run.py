@@ -14,12 +14,12 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from keepstep.core.accounting.classify import Cause
 from keepstep.ledger.incidents import read_incidents
-from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results
+from tests.chaos.campaign.run import LIMIT_S, POLL_S, read_results, read_steps, write_atomically
 from tests.cuda.campaign.plan import (
     LOST_IN_COLLECTIVE,
     LOST_NODE,
@@ -84,7 +84,7 @@ class GpuCampaign:
             for fault in self._plan.faults:
                 self._play(fault)
             last_step = self._step() + NOTICE_STEPS + 1
-            _write(self._folder / "last-step", str(last_step))
+            write_atomically(self._folder / "last-step", str(last_step))
             assert self._job.wait_for_exit(LIMIT_S) == 0, self._job.last_output()
         self._check_recoveries()
         self._check_guarantee()
@@ -132,7 +132,7 @@ class GpuCampaign:
         pids = {rank: self._live[rows[rank]["node"]].workers()[rows[rank]["worker"]].pid for rank in forms}
         step = self._step() + NOTICE_STEPS
         for rank, form in forms.items():
-            _write(self._folder / f"fault-{pids[rank]}", f"{form} {step} {fault.place}")
+            write_atomically(self._folder / f"fault-{pids[rank]}", f"{form} {step} {fault.place}")
         if fault.form == LOST_IN_COLLECTIVE:
             self._until(lambda: self._step() >= step, "the step of the fault")
             time.sleep(BLOCKING_S)
@@ -182,7 +182,7 @@ class GpuCampaign:
         return read_incidents(self._job.run.path)
 
     def _step(self) -> int:
-        return max(lines[-1][0] if lines else 0 for lines in read_results(self._folder, RANKS))
+        return max(read_steps(self._folder, RANKS))
 
     def _until(self, reached: Callable[[], object], what: str) -> None:
         wait_until(
@@ -207,30 +207,35 @@ class GpuCampaign:
         assert report["incidents"] and not blamed, blamed
 
     def _compare(self, last_step: int) -> None:
-        folder = self._folder / "baseline"
-        folder.mkdir()
-        _write(folder / "last-step", str(last_step))
-        # fmt: off
-        command = [
-            sys.executable, "-u", "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
-            "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", *self._command,
-        ]
-        # fmt: on
-        environment = {**os.environ, **self._environment(folder), "GLOO_SOCKET_IFNAME": "lo"}
-        environment["TORCHELASTIC_RUN_ID"] = "baseline"  # with -u, tests/prefork forks torchrun too
-        done = subprocess.run(
-            command, env=environment, cwd=folder, capture_output=True, text=True, timeout=LIMIT_S + last_step
-        )
-        assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
-        pairs = zip(read_results(folder, RANKS), read_results(self._folder, RANKS), strict=True)
-        for rank, (expected, actual) in enumerate(pairs):
-            wrong = set(expected) ^ set(actual)
-            assert not wrong, f"rank {rank} differs from the baseline at step {min(wrong)[0]}"
+        variables = self._environment(self._folder / "baseline")
+        compare_with_torchrun(self._folder, self._command, variables, RANKS, last_step)
         self._totals.update(jobs=1, identical=1)
         self._log(f"  identical: {last_step} steps")
 
 
-def _write(path: Path, text: str) -> None:
-    draft = path.with_suffix(".draft")
-    draft.write_text(text)
-    draft.replace(path)
+def compare_with_torchrun(
+    folder: Path, script: Sequence[str], variables: Mapping[str, str], ranks: int, last_step: int
+) -> None:
+    """Run a job's script in its subfolder `baseline`. Assert that all steps' weights and the saved files are equal."""
+    baseline = folder / "baseline"
+    baseline.mkdir(exist_ok=True)
+    write_atomically(baseline / "last-step", str(last_step))
+    # fmt: off
+    command = [
+        sys.executable, "-u", "-m", "torch.distributed.run", "--nproc-per-node", str(ranks),
+        "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", *script,
+    ]
+    # fmt: on
+    environment = {**os.environ, **variables, "GLOO_SOCKET_IFNAME": "lo"}
+    environment["TORCHELASTIC_RUN_ID"] = "baseline"  # with -u, tests/prefork forks torchrun too
+    done = subprocess.run(
+        command, env=environment, cwd=baseline, capture_output=True, text=True, timeout=LIMIT_S + last_step
+    )
+    assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
+    pairs = zip(read_results(baseline, ranks), read_results(folder, ranks), strict=True)
+    for rank, (expected, actual) in enumerate(pairs):
+        wrong = set(expected) ^ set(actual)
+        assert not wrong, f"rank {rank} differs from the baseline at step {min(wrong)[0]}"
+    for path in baseline.glob("storage/*"):
+        saved = folder / path.relative_to(baseline)
+        assert saved.read_bytes() == path.read_bytes(), f"{saved} differs from the baseline's"

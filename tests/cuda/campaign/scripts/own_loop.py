@@ -1,4 +1,4 @@
-"""A plain training loop: `own_loop.py parallel=ddp|fsdp|hsdp`."""
+"""A plain loop that validates and saves after each epoch: `own_loop.py parallel=ddp|fsdp|hsdp`."""
 
 import os
 import sys
@@ -6,7 +6,18 @@ import sys
 import torch
 import torch.distributed as dist
 import workload
-from torch.utils.data import DataLoader, DistributedSampler
+
+
+def train():
+    for epoch in range(workload.MAX_STEPS):
+        for batch in workload.epoch_loader(epoch):
+            wrapped(batch["x"].cuda(), batch["labels"].cuda())["loss"].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if model.end_step():
+                return
+        workload.validate_and_save(wrapped, "cuda")
+
 
 parallel = sys.argv[1].removeprefix("parallel=")
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -17,11 +28,5 @@ wrapped = (
     torch.nn.parallel.DistributedDataParallel(model) if parallel == "ddp" else workload.shard(model, parallel)
 )
 optimizer = torch.optim.AdamW(model.parameters())
-samples = workload.Samples()
-for batch in DataLoader(samples, workload.BATCH_SIZE, sampler=DistributedSampler(samples), num_workers=1):
-    wrapped(batch["x"].cuda(), batch["labels"].cuda())["loss"].backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    if model.end_step():
-        break
+train()
 dist.destroy_process_group()

@@ -12,8 +12,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 from tests.cuda.campaign import forms
+from tests.cuda.campaign.plan import STEPS_PER_EPOCH
 
 FOLDER = Path(os.environ["TEST_CAMPAIGN"])
 WIDTH = 16
@@ -40,11 +42,12 @@ class Model(nn.Module):
     def forward(self, x, labels):
         step = self.steps
         hidden = nn.functional.dropout(self.first(x), 0.1)
-        deliver_fault(step, "forward")
-        hidden.register_hook(lambda _: deliver_fault(step, "backward"))
+        if torch.is_grad_enabled():
+            deliver_fault(step, "forward")
+            hidden.register_hook(lambda _: deliver_fault(step, "backward"))
         return {"loss": (self.second(hidden.relu()) - labels).square().mean()}
 
-    def end_step(self):
+    def end_step(self, pause_s=PAUSE_S):
         """Record the weights, and return whether this was the last step."""
         self.steps += 1
         local = [weight.to_local() if hasattr(weight, "to_local") else weight for weight in self.parameters()]
@@ -53,7 +56,7 @@ class Model(nn.Module):
             results.write(f"{self.steps} {digest.hexdigest()[:16]}\n")
         if (FOLDER / "last-step").exists():
             return self.steps >= int((FOLDER / "last-step").read_text())
-        time.sleep(PAUSE_S)
+        time.sleep(pause_s)
         return False
 
 
@@ -66,9 +69,35 @@ class Samples(torch.utils.data.Dataset):
         return {"x": x, "labels": x.sin()}
 
 
-def shard(model, parallel):
-    shape, names = ((2, 2), ("replicate", "shard")) if parallel == "hsdp" else ((4,), ("shard",))
-    mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=names)
+def epoch_loader(epoch, steps=STEPS_PER_EPOCH):
+    """Return a loader of one epoch's samples. As by default, each pass over it forks a new worker."""
+    size = steps * BATCH_SIZE * dist.get_world_size()
+    samples = Subset(Samples(), range(epoch * size, (epoch + 1) * size))
+    return DataLoader(samples, BATCH_SIZE, sampler=DistributedSampler(samples), num_workers=1)
+
+
+@torch.no_grad()
+def validate_and_save(model, device):
+    """Let rank 0 save the whole weights, and the validation loss of all ranks."""
+    loss = torch.zeros((), device=device)
+    for batch in epoch_loader(0, steps=1):
+        loss += model(batch["x"].to(device), batch["labels"].to(device))["loss"]
+    dist.all_reduce(loss)
+    # Lists make equal weights give equal files.
+    weights = [
+        (weight.full_tensor() if hasattr(weight, "full_tensor") else weight).tolist()
+        for weight in model.state_dict().values()
+    ]
+    if dist.get_rank() == 0:
+        (FOLDER / "storage").mkdir(exist_ok=True)
+        torch.save({"weights": weights, "loss": loss.item()}, FOLDER / "storage" / "model.pt")
+
+
+def shard(model, parallel, device="cuda"):
+    shape, names = (
+        ((2, 2), ("replicate", "shard")) if parallel == "hsdp" else ((dist.get_world_size(),), ("shard",))
+    )
+    mesh = dist.init_device_mesh(device, shape, mesh_dim_names=names)
     for module in (model.first, model):
         fully_shard(module, mesh=mesh)
     return model
