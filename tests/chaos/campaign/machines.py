@@ -53,8 +53,6 @@ class Site:
         )
         self.live: dict[str, Node] = {}
         self._copies: list[dict] = []
-        self._stopped: list[psutil.Process] = []
-        self._thawed: dict[str, int] = {}  # by node: the warnings that were acted on
         for number in range(plan.ranks + SPARES):
             self._add_node(spare=number >= plan.ranks)
 
@@ -87,19 +85,6 @@ class Site:
             for _ in range(self._plan.ranks + SPARES - len(self.live)):
                 self._add_node(spare=True)
 
-    def continue_last_copies(self) -> None:
-        """Continue the stopped workers and frozen nodes that the controller waits for, because they hold the only copy."""
-        consoles = (
-            self._folder / "controller/controller.console.txt",
-            self.controller_dir().path / "console.txt",
-        )
-        text = "".join(path.read_text(errors="replace") for path in consoles if path.exists())
-        resume([worker for worker in self._stopped if f"kill -CONT {worker.pid} " in text])
-        for name, node in self.live.items():
-            if (warnings := text.count(f"node {name} is frozen")) > self._thawed.get(name, 0):
-                self._thawed[name] = warnings
-                resume(node.processes())
-
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self.job.nodes)}"
         address, prefix = self._net.add(name), self._net.inside(name)
@@ -114,7 +99,8 @@ class Site:
     def inject(self, fault: Fault, status) -> tuple[Repair | None, Repair | None] | None:
         """Inject a fault. Return None if its target is gone already.
 
-        Otherwise return what an operator does at once, and what is undone once training has resumed.
+        Otherwise return what an operator does at once, and what is undone once training has resumed or the job
+        waits for that.
         """
         if "controller" in fault.kind:
             return self._kill_controller(restart=fault.kind == "restart controller")
@@ -130,9 +116,7 @@ class Site:
                     return None
                 with contextlib.suppress(psutil.NoSuchProcess):
                     worker.send_signal(signal.SIGKILL if fault.kind == "kill worker" else signal.SIGSTOP)
-                if fault.kind == "stop worker":
-                    self._stopped.append(worker)
-                return None, None
+                return None, lambda: resume([worker])
             case "restart agent" | "lose mirror":
                 if node.agent.exit_code is not None:
                     return None

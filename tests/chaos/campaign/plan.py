@@ -23,6 +23,8 @@ WEIGHTS = {
 }
 # These always open an incident, so another fault can follow during its recovery.
 LOSE_A_RANK = ("kill worker", "stop worker", "kill node", "freeze node", "partition node")
+# These give no proof of a failure, so Keepstep waits for their end if a recovery would lose steps.
+SILENT = ("stop worker", "freeze node", "partition node")
 PATTERNS = ("single", "pair", "during recovery")
 
 

@@ -13,13 +13,13 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import ClassVar
 
 from keepstep.ledger.incidents import read_incidents
-from tests.chaos.campaign.machines import SCRIPTS, SPARES, Site, site
-from tests.chaos.campaign.plan import JobPlan, Round
+from tests.chaos.campaign.machines import SCRIPTS, SPARES, Repair, Site, site
+from tests.chaos.campaign.plan import SILENT, JobPlan, Round
 from tests.support.waiting import wait_until
 
 LIMIT_S = 240.0  # a longer wait counts as a hang
@@ -29,6 +29,7 @@ BURST_STEPS = 12  # run at full speed, so that faults hit all parts of a step
 STEPS_AHEAD = 2  # permitted beyond the newest step, which limits the job's speed
 SETTLING_STEPS = 3
 FOLLOWERS = 4
+OPERATOR_DELAY_S = 15.0  # until a long wait for a silent rank is noticed
 
 Results = list[list[tuple[int, str]]]  # by rank: each step that it began, and the digest of its state
 
@@ -73,7 +74,13 @@ class Campaign:
         repairs = [found for found in injected if found is not None]
         for at_once, _ in repairs:
             at_once and at_once()
-        self._advance(SETTLING_STEPS)
+        silent_repairs = [
+            found[1]
+            for fault, found in zip(one.faults, injected, strict=True)
+            if found and fault.kind in SILENT
+        ]
+        # A single fault leaves every copy within reach, so the job must recover without help.
+        self._advance(SETTLING_STEPS, silent_repairs if len(repairs) > 1 else ())
         for _, later in repairs:
             later and later()
         self._settle()
@@ -117,15 +124,25 @@ class Campaign:
     def _steps(self) -> list[int]:
         return read_steps(self._folder, self._plan.ranks)
 
-    def _advance(self, steps: int) -> None:
+    def _advance(self, steps: int, silent_repairs: Sequence[Repair] = ()) -> None:
+        """Wait for more steps. If the job would wait long for a silent rank, apply `silent_repairs` to end that."""
         target = max(self._steps()) + steps
+        remaining = list(silent_repairs)
+        wait_began_s = time.monotonic()
 
         def reached() -> bool:
+            nonlocal wait_began_s
             if min(self._steps()) >= target:
                 return True
-            self._site.continue_last_copies()
             if (status := self._status()) and status["waiting_for"]:
                 self._site.replace_lost_nodes()
+            if not (status and _waits_long_for_silent_rank(status)):
+                wait_began_s = time.monotonic()
+            elif remaining and time.monotonic() > wait_began_s + OPERATOR_DELAY_S:
+                self._log(f"  ending a fault, because the job waits for {status['waiting_for']}")
+                self._totals.update(awaited=1)
+                remaining.pop()()
+                wait_began_s = time.monotonic()
             return False
 
         self._until(reached, f"step {target}")
@@ -192,6 +209,11 @@ class Campaign:
 def _recovering(status, known: int):
     """Return the status once a new incident has a generation, so that a fault at the rank hits its replacement."""
     return status if status and status["incidents"] > known and status["incident"]["generations"] else None
+
+
+def _waits_long_for_silent_rank(status) -> bool:
+    is_silent = any(words in (status["waiting_for"] or "") for words in ("is stopped", "does not respond"))
+    return is_silent and status["waiting_until_s"] > time.time() + LIMIT_S
 
 
 def _check_verification(status):
