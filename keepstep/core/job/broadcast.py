@@ -114,7 +114,7 @@ def broadcast_changes(state: JobState, now_s: float) -> None:
             state.mirrors.assigned(),
             decision_pending(state),
         )
-        if changed and broadcast.due_s is None:
+        if broadcast.due_s is None and (changed or _can_add_backup_nodes(state)):
             schedule_broadcast(state, now_s)
     if broadcast.due_s is None or now_s < broadcast.due_s:
         return
@@ -130,6 +130,15 @@ def broadcast_due_s(state: JobState) -> float | None:
     """Return when `broadcast_changes` must run."""
     marks = (state.broadcast.due_s, state.mirrors.due_s if _tends_mirrors(state) else None)
     return min((mark for mark in marks if mark is not None), default=None)
+
+
+def _can_add_backup_nodes(state: JobState) -> bool:
+    """Return whether the last announcement has too few backup nodes, as it does if nodes were silent then."""
+    known = state.broadcast.known
+    if known is None:
+        return False
+    per_node = min(2, len(state.peer_directory.connected_peers) - 1)
+    return len(known.keepers) + len(known.second_keepers) < per_node * len(state.member_nodes())
 
 
 def _tends_mirrors(state: JobState) -> bool:
