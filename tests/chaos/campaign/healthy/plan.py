@@ -56,6 +56,9 @@ class HealthyJobPlan:
     def ranks(self) -> int:
         return RANKS[self.site]
 
+    def including(self, kind: str, phase: str = "steps", duration_s: float = 0) -> HealthyJobPlan:
+        return replace(self, disturbances=(*self.disturbances, Disturbance(kind, phase, duration_s)))
+
     def during(self, phase: str) -> list[Disturbance]:
         return [disturbance for disturbance in self.disturbances if disturbance.phase == phase]
 
@@ -74,27 +77,23 @@ class HealthyJobPlan:
         return kinds
 
 
-# The two longest come first, so that the others can run beside them.
+# Every seed has the hardest cases. The two longest jobs come first, so that the others can run beside them.
 CPU_JOBS = (
-    HealthyJobPlan(
-        "one node", "fsdp", 1, disturbances=(Disturbance("long transfer", "ending", VERY_LONG_S),)
-    ),
-    HealthyJobPlan("slurm", "ddp", 1, disturbances=(Disturbance("scontrol suspend", "steps", VERY_LONG_S),)),
-    HealthyJobPlan("network", "fsdp", spares=2),
-    HealthyJobPlan("network", "ddp"),
-    HealthyJobPlan("network", "ddp", spares=1),
-    HealthyJobPlan("network", "fsdp"),
+    HealthyJobPlan("one node", "fsdp", spares=1).including("long transfer", "ending", VERY_LONG_S),
+    HealthyJobPlan("slurm", "ddp", spares=1).including("scontrol suspend", "steps", VERY_LONG_S),
+    HealthyJobPlan("network", "fsdp", spares=2).including("switch outage", "steps", 40),
+    HealthyJobPlan("network", "ddp").including("link outage of node 0", "steps", 40),
+    HealthyJobPlan("network", "ddp", spares=1).including("link outage", "steps", 40),
+    HealthyJobPlan("network", "fsdp").including("pause controller", "steps", 40),
     HealthyJobPlan("network", "ddp", spares=1, protected=False),
     HealthyJobPlan("network", "fsdp", protected=False),
     HealthyJobPlan("one node", "ddp", protected=False),
     HealthyJobPlan("one node", "fsdp", spares=1, protected=False),
 )
 GPU_JOBS = (
-    HealthyJobPlan("one node", "ddp", 1, device="cuda", disturbances=(Disturbance(UNTIL_REPLACED, rank=0),)),
-    HealthyJobPlan("network", "fsdp", 1, device="cuda", disturbances=(Disturbance(UNTIL_REPLACED, rank=1),)),
-    HealthyJobPlan(
-        "one node", "fsdp", device="cuda", disturbances=(Disturbance("queued kernels", "steps", WORK_S),)
-    ),
+    HealthyJobPlan("one node", "ddp", spares=1, device="cuda").including(UNTIL_REPLACED),
+    HealthyJobPlan("network", "fsdp", spares=1, device="cuda").including(UNTIL_REPLACED),
+    HealthyJobPlan("one node", "fsdp", device="cuda").including("queued kernels", "steps", WORK_S),
 )
 
 
