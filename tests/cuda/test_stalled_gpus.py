@@ -27,12 +27,17 @@ def victims_of(incidents):
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_only_a_stuck_gpu_is_replaced(stub, mode, layout):
     incidents = recover(stub, mode, layout, "evaluate:0:6 stuck_kernel:1:8 stuck_with_full_queue:0:18")
-    assert victims_of(incidents) == [[(1, "hardware")], [(0, "hardware")]]
+    assert victims_of(incidents) == [[(1, "suspicion")], [(0, "suspicion")]]
+
+
+@both_modes
+def test_long_queue_of_short_kernels_is_left_alone(stub, mode):
+    assert recover(stub, mode, "ddp", "queue_evaluation:0:12", options=()) == []
 
 
 def test_long_kernel_is_mistaken_only_once(stub):
     faults = "slow_kernel:1:12:always slow_kernel:0:20"
-    assert victims_of(recover(stub, "transparent", "fsdp", faults)) == [[(1, "hardware")]]
+    assert victims_of(recover(stub, "transparent", "fsdp", faults)) == [[(1, "suspicion")]]
 
 
 @both_modes
@@ -50,7 +55,7 @@ def test_all_ranks_restart_if_no_gpu_can_be_blamed(stub, fault, variables):
 def test_group_timeout_starts_a_recovery(stub):
     faults = "stuck_kernel:1:8 stuck_collective:0:18"
     incidents = recover(stub, "transparent", "fsdp", faults, options=(), **SHORT_TIMEOUT)
-    assert victims_of(incidents) == [[(1, "hardware")], []]
+    assert victims_of(incidents) == [[(1, "suspicion")], []]
     assert "timeout of 6 s has passed" in incidents[1]["reason"]
 
 
@@ -64,7 +69,7 @@ def test_host_that_sleeps_behind_a_stuck_peer_is_not_blamed(stub, mode, options,
     incidents = recover(
         stub, mode, "fsdp", "stuck_kernel:1:8", options=options, TEST_HOST_SLEEPS="1", **variables
     )
-    assert victims_of(incidents) == [[(1, "hardware")]]
+    assert victims_of(incidents) == [[(1, "suspicion")]]
 
 
 def test_group_timeout_that_recurs_ends_the_job(stub):

@@ -106,6 +106,7 @@ class ReachabilityApi(Protocol):
     """Implemented in `keepstep.sim.cluster.nodes`."""
 
     cut: set[str]
+    silent: dict[str, str]
 
     def away(self, node: str) -> bool: ...
     def hold(self, node: str, callback: Callback) -> None: ...

@@ -70,6 +70,11 @@ class VirtualMirrorWriter:
     def on_announced(self, announced: Announce) -> None:
         self._assigned = dict(announced.mirrors)
 
+    def is_node_unreachable(self, generation: Generation) -> bool:
+        """Return whether a lookup must wait for the node that was announced for this worker's mirror."""
+        rank = generation.rank_of(self._worker.number)
+        return rank is not None and self._assigned.get(rank) in self._worker.cluster.reachability.silent
+
     def reports(self) -> list[Event]:
         """Return the reports that its agent resends after a reconnect."""
         return [event for event in (self._described, self._reported) if event is not None]

@@ -30,6 +30,7 @@ class Reachability:
     def __init__(self, cluster: api.ClusterApi) -> None:
         self._cluster = cluster
         self.cut: set[str] = set()
+        self.silent: dict[str, str] = {}  # by node whose connections stay open, the outcome of a probe
         self._held: dict[str, list[Callable[[], None]]] = {}
 
     def away(self, node: str) -> bool:

@@ -173,9 +173,9 @@ class VirtualWorker:
             self.handle(Interrupted(generation=generation))
 
     def interrupt_step(self) -> None:
-        """Fail the current step at the controller's request. A worker in a recovery has no groups to abort."""
-        is_training = self.machine.phase in (WorkerPhase.RUN, WorkerPhase.IN_BARRIER, WorkerPhase.UPDATE)
-        if is_training and not self.finished and self.communicator is not None:
+        """Fail the current generation at the controller's request."""
+        has_failed = self.machine.phase in (WorkerPhase.ABORTING, WorkerPhase.WAIT)
+        if not (has_failed or self.finished) and self.communicator is not None:
             self.saw_failure(self.communicator, self.token)
 
     def release(self) -> None:
@@ -247,6 +247,9 @@ class VirtualWorker:
 
     def connected(self, communicator: api.CommunicatorApi) -> None:
         self._invalidate_callbacks()
+        if self.machine.needs_mirror and self.mirror.is_node_unreachable(communicator.generation):
+            self._after(1.0, lambda: self.connected(communicator))
+            return
         if communicator.generation.fresh:
             self.content, self.torn, self.shard = (), False, self.machine.shard
         self.mirrored = set()

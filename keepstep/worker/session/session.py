@@ -393,15 +393,23 @@ class Session:
                     self._abort_if_released()
                     self.lock.notify_all()
             case InterruptStep(reason=reason):
-                with self.lock:
-                    if self.joined and not (self.groups.warming_up or self.groups.observing):
-                        self.groups.abort(reason)
+                self._interrupt_step(reason)
             case Fenced(reason=reason):
                 self.terminate(reason)
             case _ if type(message) in self._subscribers:
                 self._subscribers[type(message)](message)
             case _:
                 self.log(f"ignoring an unexpected message: {type(message).__name__}")
+
+    def _interrupt_step(self, reason: str) -> None:
+        """Fail the current generation as a lost connection would, so that this rank reports it and waits."""
+        with self.lock:
+            if not self.joined or self.groups.warming_up or self.groups.observing:
+                return
+            if self.machine.phase in (WorkerPhase.CONNECT, WorkerPhase.VOTE) and self.store is not None:
+                self.store.abort()
+            else:
+                self.groups.abort(reason)
 
     def _on_announce(self, generation: Generation) -> None:
         with self.lock:

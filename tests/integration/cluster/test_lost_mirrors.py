@@ -133,3 +133,26 @@ def test_mirror_is_rebuilt_after_losing_its_agent_its_memory_or_its_node(
         permit(tmp_path, STEPS)
         assert_matches_baseline(job, baseline, incidents=None)
         assert "training continues, and the mirror is rebuilt in the background" in job.controller.output
+
+
+def test_rebuild_waits_for_a_mirror_whose_node_pauses(references: Path, tmp_path: Path) -> None:
+    baseline = reference(references, ARGUMENTS, 2)
+    tls = Authority(tmp_path / "ca").issue("everybody")
+    layout = {"ranks_per_node": 1, "spare_nodes": 2, "spares": 2}
+    with cluster(tmp_path, ARGUMENTS, **layout, permitted=0, environment=tls.environment()) as job:
+        stepped = SteppedJob(job, tls)
+        stepped.train(6)
+        job.wait_for_spares(["hot", "hot"])
+        stepped.settle()
+        row = next(row for row in stepped.rows() if job.nodes[row["mirror_node"]].spare)
+        paused = job.nodes[row["mirror_node"]]
+        paused.stop()
+        job.wait_until(lambda: "unavailable" in job.spares(), 30, "missed heartbeats")
+        job.nodes[row["node"]].workers()[row["worker"]].kill()
+        permit(tmp_path, stepped.steps + 2)
+        job.wait_until(lambda: f"waiting for {paused.name}" in job.worker_logs(), 90, "the failed lookup")
+        assert job.status()["waiting_for"] == f"node {paused.name}, which does not respond"
+        paused.resume()
+        permit(tmp_path, STEPS)
+        assert_matches_baseline(job, baseline, incidents=None)
+        assert [incident["resolution"] for incident in job.ledger("incident_closed")] == ["rebuilt"]

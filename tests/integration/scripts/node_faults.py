@@ -110,6 +110,12 @@ def evaluate():
         torch.cuda.synchronize()
 
 
+def queue_evaluation():
+    for _ in range(140):
+        control.launch_slow_kernel(0.5)
+    torch.cuda.synchronize()
+
+
 def stuck_collective():
     control.lose_next_collective()
 

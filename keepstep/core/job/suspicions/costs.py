@@ -10,6 +10,7 @@ from keepstep.core.job.protection.copies import has_state, live_holders, mirror_
 from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.restarts_in_place import can_replace
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.suspicions import SuspectKey
 from keepstep.core.timeouts import GLOO_TIMEOUT_S, MAX_TIMEOUT_S
@@ -54,6 +55,21 @@ def ranks_of(state: JobState, suspects: Iterable[SuspectKey]) -> dict[int, Worke
     }
 
 
+def awaited_mirror_nodes(state: JobState) -> set[str]:
+    """Return the nodes from whose mirrors the open incident has yet to rebuild a rank."""
+    if state.incident is None or state.phase is not JobPhase.RUNNING:
+        return set()
+    ranks = {*state.incident.replacements, *(state.member_ranks[number] for number in state.gone())}
+    mirrors = state.mirrors.by_rank
+    return {
+        mirrors[rank].covered_on
+        for rank in ranks & mirrors.keys()
+        if mirrors[rank].covered_on in state.node_health.suspected
+        and not state.nodes[mirrors[rank].covered_on].agent_exited
+        and not any(live_holders(state, rank))
+    }
+
+
 def is_any_rank_waiting(state: JobState, silent_ranks: Collection[int]) -> bool:
     """Return whether the job has a rank besides these, or is getting a new one."""
     ranks = state.member_ranks or state.members.launch.ranks
@@ -66,6 +82,8 @@ def why_not_lossless(state: JobState, suspects: Collection[SuspectKey], now_s: f
 
     They are judged together. One of them may hold the copies of another, and training needs every rank anyway.
     """
+    if awaited_mirror_nodes(state):
+        return "the recovery needs a mirror that is out of reach"
     lost = ranks_of(state, suspects)
     if not lost or state.config.observe:
         return None

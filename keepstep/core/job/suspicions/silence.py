@@ -13,6 +13,7 @@ from keepstep.core.job.protection.copies import holds_last_copy
 from keepstep.core.job.protection.restart_budget import may_restart_all
 from keepstep.core.job.suspicions.confirmation import confirm, confirmation_deadline_s, name_suspects
 from keepstep.core.job.suspicions.costs import (
+    awaited_mirror_nodes,
     has_copies_elsewhere,
     is_any_rank_waiting,
     ranks_of,
@@ -63,8 +64,8 @@ def _judge(state: JobState, suspects: Sequence[Suspect], now_s: float) -> list[f
         suspicions.lossless_since_s = None
     elif suspicions.lossless_since_s is None:
         suspicions.lossless_since_s = now_s
-    with_ranks = {key for key in keys if ranks_of(state, [key])}
-    times = _action_times(state, suspects, with_ranks, now_s)
+    needed = {key for key in keys if ranks_of(state, [key])} | awaited_mirror_nodes(state)
+    times = _action_times(state, suspects, needed, now_s)
     follows_failure = state.has_proven_failure()
     certain: dict[SuspectKey, Suspect] = {}
     to_confirm = []
@@ -72,27 +73,27 @@ def _judge(state: JobState, suspects: Sequence[Suspect], now_s: float) -> list[f
         if now_s < time.at_s:
             continue
         is_early = suspect.observation.symptom is not Symptom.PROOF and not time.is_timeout
-        if is_early and suspect.key in with_ranks and not state.config.observe:
+        if is_early and suspect.key in needed and not state.config.observe:
             to_confirm.append(suspect)
         else:
             certain.setdefault(suspect.key, suspect)
     given_up = list(certain.values()) or confirm(state, to_confirm, keys, now_s)
     for suspect in given_up:
         _give_up(state, suspect, now_s)
-        if suspect.key in with_ranks and not follows_failure:
+        if suspect.key in needed and not follows_failure:
             _record(state, suspect, times[suspect], now_s)
     if given_up:
         return [now_s]  # the costs of the others have changed
-    awaited = {suspect: time for suspect, time in times.items() if suspect.key in with_ranks}
+    awaited = {suspect: time for suspect, time in times.items() if suspect.key in needed}
     _report_wait(state, awaited, why_costly, now_s)
     return [time.at_s for time in times.values() if time.at_s > now_s]
 
 
 def _action_times(
-    state: JobState, suspects: Sequence[Suspect], with_ranks: Collection[SuspectKey], now_s: float
+    state: JobState, suspects: Sequence[Suspect], needed: Collection[SuspectKey], now_s: float
 ) -> dict[Suspect, ActionTime]:
     suspicions = state.suspicions
-    ranks = ranks_of(state, with_ranks)
+    ranks = ranks_of(state, needed)
     rank_costs = WaitCosts(
         timeout_s=script_timeout_s(state),
         lossless_since_s=suspicions.lossless_since_s,
@@ -113,7 +114,7 @@ def _action_times(
         if observation.symptom is not Symptom.PROOF and suspicions.awaited_since_s is not None:
             # A silence costs nothing while all ranks share it.
             observation = replace(observation, since_s=max(observation.since_s, suspicions.awaited_since_s))
-        if suspect.key not in with_ranks:
+        if suspect.key not in needed:
             # A stopped spare must not be given a vacant rank, and must not keep the job from ending.
             is_in_the_way = isinstance(suspect.key, int) and (state.gone() or state.lifecycle.finishing)
             costs = replace(spare_costs, timeout_s=0.0) if is_in_the_way else spare_costs
@@ -141,7 +142,7 @@ def _stopped_timeout_s(state: JobState, silent_ranks: Collection[int]) -> float:
 
 
 def _node_timeout_s(state: JobState, node: str, now_s: float) -> float | None:
-    """Return how long a node with ranks gets if that is not the script's timeout."""
+    """Return how long a node with ranks or an awaited mirror gets if that is not the script's timeout."""
     config = state.config
     absent = state.node_health.absent
     if node in absent and not state.nodes[node].accepts_probes and state.member_nodes() <= absent:
@@ -149,8 +150,8 @@ def _node_timeout_s(state: JobState, node: str, now_s: float) -> float | None:
     if state.has_proven_failure():
         # torchrun would have ended the job already. Only steps that would otherwise be lost are worth a long wait.
         can_roll_back = state.has_checkpoint and may_restart_all(state, now_s)
-        is_needed = holds_last_copy(state, node) and not can_roll_back
-        return config.spare_timeout_s if is_needed else config.agent_wait_s
+        has_last_copy = holds_last_copy(state, node) or not state.has_members(node)
+        return config.spare_timeout_s if has_last_copy and not can_roll_back else config.agent_wait_s
     return config.spare_timeout_s if config.spare_timeout_is_set and holds_last_copy(state, node) else None
 
 

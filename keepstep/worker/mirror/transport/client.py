@@ -7,6 +7,7 @@ same node continues it. Entries are opaque here.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import mmap
 import os
@@ -36,6 +37,7 @@ Entry: TypeAlias = MirrorEntry
 
 STALL_TIMEOUT_S = 10.0  # without progress
 MAX_NEAR_READERS = 8
+_NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
 _FAILURES = (OSError, ValueError, KeepstepError)
 
 
@@ -120,6 +122,16 @@ class MirrorClient:
                 connection.close()
                 self.warn(f"cannot open the mirror of rank {rank} on {node}: {error}")
         return readers
+
+    def is_unreachable(self, node: str, rank: int) -> bool:
+        """Return whether `node` gives no answer at all. A refusal shows that its agent and its mirrors are gone."""
+        request = MirrorOpen(rank=rank, mode="read", generation=None)
+        with contextlib.closing(BulkConnection()) as connection:
+            try:
+                self._open(node, request, connection)
+            except _FAILURES as error:
+                return isinstance(error, TimeoutError) or getattr(error, "errno", None) in _NO_ROUTE
+        return False
 
     def discard(self, node: str, rank: int, generation: int) -> None:
         """Delete the mirror of `rank` on `node` in the background. If that fails, the agent does it later."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from keepstep import clock
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError, ProtectionError
 from keepstep.worker.mirror.rebuild import RebuildError, Rebuilt, reachable, rebuild
@@ -13,6 +14,9 @@ from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.transport.client import MirrorReader
 from keepstep.worker.session.recovery.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.timeouts import timeout_s
+
+OUTAGE_POLL_S = 0.5
 
 
 class MirrorLookup:
@@ -48,6 +52,8 @@ class MirrorLookup:
         self.close()
         if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
             self._look_up(rank)
+            if not self._found:
+                self._outlast_outage(rank)
             mirrored = tuple(self._found)
         elif session.machine.needs_mirror and replicas:
             self._look_up(min(replicas), replicas)
@@ -99,6 +105,23 @@ class MirrorLookup:
         readers, self._readers, self._found = self._readers, [], {}
         for reader in readers:
             reader.close()
+
+    def _outlast_outage(self, rank: int) -> None:
+        """Look again once the mirror's node answers, because a vote without the mirror may roll the job back.
+
+        The controller decides how long that node gets. When it gives the node up, it withdraws its address.
+        """
+        session = self._session
+        node = session.directory.mirror_node(rank)
+        if any(reader.node == node for reader in self._readers):
+            return
+        deadline_s = clock.running_s() + timeout_s(session, "members")
+        while session.mirrors.is_unreachable(node, rank):
+            session.mirrors.warn(f"waiting for {node}, which holds the mirror of rank {rank}")
+            if session.copying.wait(OUTAGE_POLL_S) or clock.running_s() > deadline_s:
+                return
+        self.close()
+        self._look_up(rank)
 
     def _look_up(self, rank: int, replicas: Sequence[int] = ()) -> None:
         session = self._session
