@@ -99,7 +99,7 @@ Keepstep runs with its default flags. The other systems have much shorter timeou
 
 DESIGN_ADVANTAGES = """\
 - **Other hangs.** Keepstep recognizes a stopped process by its state. A worker that is deadlocked instead is replaced only after
-  the [hang timeout](../../docs/reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems detect both by their timeouts.
+  the [hang timeout](../../docs/reference/timeouts.md#hang-timeout), at least 10 minutes by default. The other systems detect both by their timeouts.
 - **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them. Its runs
   here save none.
 - **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.

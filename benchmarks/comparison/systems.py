@@ -15,7 +15,7 @@ FAULTS = (
     Fault(step=105, rank=0, signal=signal.SIGABRT),  # as in a C++ abort, such as NCCL's watchdog
     Fault(step=194, rank=2, signal=signal.SIGSTOP),
 )
-KEEPSTEP_HANG = "0.5 s for a stopped process (default)"
+KEEPSTEP_HANG = "as long as a recovery, and at least 3 s, for a stopped process (default)"
 TORCHFT_HANG = "1 s for collectives and heartbeats"
 
 # In table order. If a rank dies mid-message, two survivors can wait for each other until PEERS_TIMEOUT_S expires.

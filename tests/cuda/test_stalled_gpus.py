@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.integration import jobs
 from tests.integration.recovery.test_node_faults import IMPATIENT, SCRIPT, both_modes
 
 pytestmark = pytest.mark.timeout(400)
@@ -32,7 +33,10 @@ def test_only_a_stuck_gpu_is_replaced(stub, mode, layout):
 
 @both_modes
 def test_long_queue_of_short_kernels_is_left_alone(stub, mode):
-    assert recover(stub, mode, "ddp", "queue_evaluation:0:12", options=()) == []
+    program = [SCRIPT, mode, "ddp"]
+    job = stub.run(program, spares=1, env={"TEST_FAULTS": "queue_evaluation:0:12"}, timeout_s=250)
+    jobs.assert_identical(stub.baseline(program, 2), job)
+    assert not job.ledger("incident")
 
 
 def test_long_kernel_is_mistaken_only_once(stub):

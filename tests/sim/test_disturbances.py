@@ -33,17 +33,11 @@ def test_no_step_is_lost(seeds):
     [
         (silence, "why_not_lossless", lambda *_: None),
         (silence, "confirm", lambda state, due, *_: due),
-        (silence, "awaited_mirror_nodes", lambda state: set()),
         (confirmation, "_interrupt_others", lambda *_: False),
     ],
-    ids=["the copies", "the second look", "the awaited mirror", "the interrupts"],
+    ids=["the copies", "the second look", "the interrupts"],
 )
-def test_steps_are_lost_without(monkeypatch, module, name, replacement):
+def test_invariant_fails_without(monkeypatch, module, name, replacement):
     monkeypatch.setattr(module, name, replacement)
-    with pytest.raises(Violation, match=r"cost steps|goes back from published"):
-        for seed in range(3000):
-            try:
-                DisturbedCluster(seed).run()
-            except Violation as violation:
-                if "after the loop" not in str(violation) and "the job ended" not in str(violation):
-                    raise
+    with pytest.raises(Violation, match=r"a disturbance has|goes back from published"):
+        all(DisturbedCluster(seed).run() for seed in range(3000))

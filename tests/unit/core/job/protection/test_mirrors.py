@@ -36,7 +36,7 @@ from keepstep.core.job.protection.self_checks import SCRIPT
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import StatePart
 from keepstep.wire.deltas import apply_change, change_between
-from tests.unit.core.cluster import answer, cluster, place
+from tests.unit.core.cluster import answer, cluster, place, stay_silent
 from tests.unit.core.harness import Job, of, report_failure, report_plan
 
 THREE = {"a": 1, "b": 1, "c": 1}
@@ -421,3 +421,14 @@ def test_mirrors_are_withdrawn_when_transparent_protection_ends_for_good(redunda
     job.send(SelfCheckFailed(worker=job.generation.ranks[1], check=SCRIPT, reason="DeepEP"))
     job.advance_time(0.2)
     assert not assigned(job)
+
+
+def test_silent_spare_node_is_kept_while_a_rebuild_needs_its_mirror() -> None:
+    job = covered(dict.fromkeys("abcd", 1), "xy")
+    rank, node = next(item for item in job.machine.state.mirrors.assigned().items() if item[1] in "cd")
+    stay_silent(job, node, 1)
+    job.die(job.generation.ranks[rank])
+    stay_silent(job, node, 590)
+    assert job.machine.snapshot()["awaited"]["for"] == f"node {node}, which does not respond"
+    stay_silent(job, node, 10)
+    assert f"node {node} is lost" in job.log_text()
