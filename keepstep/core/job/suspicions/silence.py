@@ -32,6 +32,8 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 # its other work.
 FEW_SUSPECTS = 32
 CHECK_INTERVAL_S = 0.1
+# Nobody continues a worker that `prove` or `doctor` has stopped, and their runs have time limits.
+INJECTED_STOP_S = 60.0
 
 
 def judge_suspects(state: JobState, now_s: float) -> None:
@@ -135,6 +137,8 @@ def _stopped_timeout_s(state: JobState, silent_ranks: Collection[int]) -> float:
     has_copies = has_copies_elsewhere(state, silent_ranks)
     if config.spare_timeout_is_set and not has_copies:
         return config.spare_timeout_s
+    if config.is_test:
+        return INJECTED_STOP_S
     # No timeout runs while no rank waits. Groups that Keepstep does not see enforce their own.
     if state.newest is None or not is_any_rank_waiting(state, silent_ranks):
         return MAX_TIMEOUT_S

@@ -136,6 +136,12 @@ def test_timeout_that_the_user_has_set_limits_the_wait(shards, config) -> None:
     assert killed(job) == [1]
 
 
+def test_injected_stop_in_the_setup_does_not_outlast_a_proof() -> None:
+    job = in_setup(is_test=True)
+    stop(job, 1, seconds=61)
+    assert killed(job)[0] == 1
+
+
 def test_shorter_timeout_of_a_group_ends_the_wait() -> None:
     job = with_shards("ab")
     stop(job, 1, seconds=60)
