@@ -1,7 +1,6 @@
 """Follows the workers' log files and prints complete lines with a prefix.
 
-Which workers are shown depends on their role in the current generation. The log files are always complete,
-and workers never block on the console.
+Which workers are shown depends on their role in the current generation. Workers never block on the console.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from keepstep.agent.config import AgentConfig, ConsoleLine
@@ -24,9 +24,11 @@ from keepstep.core.actions import Announce
 from keepstep.core.state.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
+from keepstep.wire.file_thread import FileThread
 from keepstep.wire.messages import JobSpec
 
 POLL_INTERVAL_S = 0.2
+EXIT_WAIT_S = 5.0
 # Show held output after this long, or a script that never calls init() would print nothing.
 HOLD_LIMIT_S = 10.0
 # A larger backlog is skipped on the console but stays in the file.
@@ -189,9 +191,13 @@ class WorkerConsole:
 
     As in torchrun, `redirects` hides streams and `tee` shows them, per slot. Raises UsageError if either is
     malformed.
+
+    Attributes:
+        thread: While `run` is active, call the other methods through it. Their reads could block the event loop.
     """
 
     def __init__(self, sink: Callable[[ConsoleLine], None], run_dir: Path, tee: str, redirects: str) -> None:
+        self.thread = FileThread("keepstep-log-console")
         self._sink = sink
         self._run_dir = run_dir
         self._tee = parse_streams(tee, "--tee")
@@ -201,9 +207,14 @@ class WorkerConsole:
 
     async def run(self) -> None:
         """Print new output until cancelled."""
-        while True:
-            await tick(POLL_INTERVAL_S)
-            self.poll()
+        self.thread.start()
+        try:
+            while True:
+                await tick(POLL_INTERVAL_S)
+                self.thread.poll(self.poll)
+        finally:
+            if not self.thread.stop(EXIT_WAIT_S):
+                log.warning("the workers' last lines are not shown: %s does not respond", self._run_dir)
 
     def follow(
         self,
@@ -370,16 +381,22 @@ class ConsoleRouter:
     def follow(self, worker: WorkerProcess, rank: int | None = None, *, warms_up: bool = False) -> None:
         """Follow a new worker. If it has a rank, show its output from the first line."""
         if self._console is not None:
-            self._console.follow(
-                worker.number, worker.slot, warms_up=warms_up, waits_for_input=worker.waits_for_input
+            self._console.thread.run(
+                partial(
+                    self._console.follow,
+                    worker.number,
+                    worker.slot,
+                    warms_up=warms_up,
+                    waits_for_input=worker.waits_for_input,
+                )
             )
             if rank is not None:
-                self._console.promoted(worker.number, rank, 0, fresh=True)
+                self._console.thread.run(partial(self._console.promoted, worker.number, rank, 0, fresh=True))
 
     def adopt(self, worker: WorkerProcess) -> None:
         """Follow an adopted worker from its current position."""
         if self._console is not None:
-            self._console.follow(worker.number, worker.slot, from_now=True)
+            self._console.thread.run(partial(self._console.follow, worker.number, worker.slot, from_now=True))
             if self._announcements.newest is not None:
                 self.announced(worker.number, self._announcements.newest)
 
@@ -392,21 +409,23 @@ class ConsoleRouter:
         generation = announce.generation
         if worker in generation.members:
             rank = generation.rank_of(worker)
-            self._console.promoted(worker, rank, generation.number, fresh=generation.fresh)
+            self._console.thread.run(
+                partial(self._console.promoted, worker, rank, generation.number, fresh=generation.fresh)
+            )
         elif self._announcements.why_fenced(worker) is not None:
-            self._console.hide(worker)
+            self._console.thread.run(partial(self._console.hide, worker))
 
     def hide(self, worker: int) -> None:
         """Hide a spare's output."""
         if self._console is not None:
-            self._console.hide(worker)
+            self._console.thread.run(partial(self._console.hide, worker))
 
     def on_hello(self, worker: int) -> None:
         """Note that a worker has called init()."""
         if self._console is not None:
-            self._console.on_hello(worker)
+            self._console.thread.run(partial(self._console.on_hello, worker))
 
     def ended(self, worker: int, *, failed: bool) -> None:
         """Flush the output of a worker that has exited."""
         if self._console is not None:
-            self._console.ended(worker, failed=failed)
+            self._console.thread.run(partial(self._console.ended, worker, failed=failed))

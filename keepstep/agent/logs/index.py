@@ -19,6 +19,7 @@ import struct
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -26,8 +27,10 @@ from keepstep.agent.tasks import tick
 from keepstep.agent.workers.log_files import STREAMS, free_middle, log_path
 from keepstep.core import retention
 from keepstep.core.types import Generation
+from keepstep.wire.file_thread import FileThread
 
 POLL_INTERVAL_S = 0.2
+EXIT_WAIT_S = 2.0
 _ENTRY = struct.Struct("<QQQ")
 _WORD_BYTES = 8
 _MIN_TIME_NS = 10**17  # 1973; larger than any offset, which distinguishes timestamps from offsets
@@ -55,7 +58,10 @@ class _Followed:
 
 
 class LogIndexer:
-    """Indexes the logs of this node's live workers. `living` returns their numbers and slots."""
+    """Indexes the logs of this node's live workers. `living` returns their numbers and slots.
+
+    Steps need the agent's event loop, so while `run` is active, only a thread touches the files.
+    """
 
     def __init__(self, node: str, run_dir: Path, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
         self._node = node
@@ -63,19 +69,27 @@ class LogIndexer:
         self._living = living
         self._followed: dict[int, _Followed] = {}
         self._pending_roles: dict[Path, bytes] = {}  # role lines that are not written yet
+        self._thread = FileThread("keepstep-log-index")
         self._warned = False
         self._warned_of_size = False
 
     async def run(self) -> None:
         """Poll the logs until cancelled."""
-        while True:
-            self.poll()
-            await self.free_space()
-            await tick(POLL_INTERVAL_S)
+        self._thread.start()
+        try:
+            while True:
+                self._thread.poll(partial(self._poll, list(self._living())))
+                await self.free_space()
+                await tick(POLL_INTERVAL_S)
+        finally:
+            self._thread.stop(EXIT_WAIT_S)
 
     def poll(self) -> None:
         """Index new output."""
-        for worker, slot in self._living():
+        self._thread.run(partial(self._poll, list(self._living())))
+
+    def _poll(self, living: list[tuple[int, int]]) -> None:
+        for worker, slot in living:
             if worker not in self._followed:
                 self._follow(worker, slot)
         for followed in self._followed.values():
@@ -105,7 +119,10 @@ class LogIndexer:
         """Record rank changes. Call this before the workers receive the generation, so older output keeps its
         rank.
         """
-        self.poll()
+        self._thread.run(partial(self._record_ranks, generation, list(self._living())))
+
+    def _record_ranks(self, generation: Generation, living: list[tuple[int, int]]) -> None:
+        self._poll(living)
         for followed in self._followed.values():
             rank = generation.rank_of(followed.worker)
             if rank is None and followed.rank is None:
@@ -117,13 +134,16 @@ class LogIndexer:
 
     def ended(self, worker: int, how: str) -> None:
         """Index an exited worker's remaining output and record its exit."""
+        self._thread.run(partial(self._record_exit, worker, how))
+
+    def _record_exit(self, worker: int, how: str) -> None:
         followed = self._followed.pop(worker, None)
         if followed is not None:
             self._index_growth(followed)
             self._record_role(followed, {"event": "ended", "how": how})
 
     def _follow(self, worker: int, slot: int) -> None:
-        followed = self._followed[worker] = _Followed(
+        followed = _Followed(
             worker, {stream: str(log_path(self._run_dir, worker, stream)) for stream in STREAMS}
         )
         for stream in STREAMS:
@@ -131,6 +151,7 @@ class LogIndexer:
             times = TimeIndex(times_path(self._run_dir, worker, stream))
             followed.seen[stream] = followed.indexed[stream] = times.end()
             times.close()
+        self._followed[worker] = followed
         if _size(str(roles_path(self._run_dir, worker))) == 0:
             self._record_role(followed, {"event": "starts", "node": self._node, "slot": slot})
 

@@ -7,11 +7,13 @@ import json
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.model_aware.loaders.generators import PipelineGenerators
 from keepstep.model_aware.unregistered.detector import Detector, Suspect
+from keepstep.worker.process.output import log_thread
 
 if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
@@ -53,5 +55,9 @@ def _report(session: ModelAwareSession, suspects: list[Suspect]) -> None:
             f"but is not registered, so {effect}. {suspect.fix}"
         )
         path = Path(session.identity.run_dir, "reports", f"unregistered-{session.rank}.jsonl")
-        with contextlib.suppress(OSError), path.open("a") as file:  # for `keepstep prove`
-            file.write(json.dumps(asdict(suspect)) + "\n")
+        log_thread.run(partial(_append_line, path, json.dumps(asdict(suspect))))  # for `keepstep prove`
+
+
+def _append_line(path: Path, line: str) -> None:
+    with contextlib.suppress(OSError), path.open("a") as file:
+        file.write(line + "\n")

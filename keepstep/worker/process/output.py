@@ -1,43 +1,111 @@
-"""Drop the script's output when the log disk is full, instead of failing the training.
+"""Keeps the storage of a worker's logs from failing or blocking its steps.
 
-Under `keepstep run`, stdout and stderr are files in the run directory, so print() would raise on a full disk.
-Once there is space again, a line in the log states how many bytes were lost.
+Under `keepstep run`, stdout and stderr are files in the run directory, so print() would raise on a full disk, and
+hang with a file server. Once the worker has joined the job, `log_thread` writes them. Output that cannot be written or queued
+is dropped, and a later line in the log states how many bytes were lost.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import errno
 import io
 import os
 import stat
 import sys
+from functools import partial
+from os import readlink  # the original, which the sandbox later replaces
 from typing import Any
 
+from keepstep.wire.file_thread import FileThread
+
+EXIT_WAIT_S = 300.0
+TOO_SLOW = "the storage was too slow"
 _DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+
+#: Makes all of a worker's writes to its logs and step reports.
+log_thread = FileThread("keepstep-logs")
+os.register_at_fork(after_in_child=log_thread.reset)
+_files: dict[str, _LossyFile] = {}  # by stream
+_is_in_background = False
 
 
 class _LossyFile(io.FileIO):
-    """A file that drops and counts the bytes that do not fit on the disk."""
+    """A file that drops and counts the bytes that its storage does not take.
+
+    Attributes:
+        log: The worker's log under another descriptor, since the script may redirect this one while output is queued.
+    """
+
+    # A script's `__del__` may print after this module's globals are gone.
+    _write_raw = staticmethod(io.FileIO.write)
 
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor, "w", closefd=False)
+        self.log: io.FileIO | None = None
+        self._unqueued_bytes = 0
         self._lost_bytes = 0
+        self._lost_reason = ""
 
     def write(self, data: Any, /) -> int:
-        size = memoryview(data).nbytes
+        copy = memoryview(data).tobytes()
+        if self.log is None or _path_of(self) != _path_of(self.log):
+            self._write_to(self, copy, 0)
+            return len(copy)
+        skipped_bytes = self._unqueued_bytes
+        self._unqueued_bytes = 0
+        if not log_thread.run(partial(self._write_to, self.log, copy, skipped_bytes), len(copy)):
+            skipped_bytes += len(copy)
+            self._unqueued_bytes += skipped_bytes
+        return len(copy)
+
+    def _write_to(self, file: io.FileIO, data: bytes, skipped_bytes: int) -> None:
+        if skipped_bytes:
+            self._lost_bytes += skipped_bytes
+            self._lost_reason = TOO_SLOW
         try:
             if self._lost_bytes:
-                super().write(
-                    f"\nkeepstep: {self._lost_bytes} bytes are missing here: the disk was full\n".encode()
-                )
+                notice = f"\nkeepstep: {self._lost_bytes} bytes are missing here: {self._lost_reason}\n"
+                self._write_raw(file, notice.encode())
                 self._lost_bytes = 0
-            return super().write(data)
+            while data:
+                data = data[self._write_raw(file, data) :]
         except OSError as error:
-            if error.errno not in _DISK_FULL:
+            is_full = error.errno in _DISK_FULL
+            if not is_full and file is not self.log:
                 raise
-            self._lost_bytes += size
-            return size
+            self._lost_bytes += len(data)
+            self._lost_reason = "the disk was full" if is_full else str(error.strerror)
+
+
+def _path_of(file: io.FileIO) -> str:
+    """Return an open file's path, or "" without a descriptor. Unlike `fstat`, this never asks a file server."""
+    try:
+        return readlink(f"/proc/self/fd/{file.fileno()}")
+    except OSError:
+        return ""
+
+
+def write_in_background(worker: int) -> None:
+    """Start `log_thread`, unless that was done. A fork server must not call this, because its children would lack the thread."""
+    global _is_in_background
+    if _is_in_background:
+        return
+    _is_in_background = True
+    for stream, file in _files.items():
+        if not file.closed and _path_of(file).endswith(f"/worker-{worker}.{stream}"):
+            file.log = io.FileIO(os.dup(file.fileno()), "w", closefd=False)
+    log_thread.start()
+    atexit.register(_finish)
+
+
+def _finish() -> None:
+    if log_thread.stop(EXIT_WAIT_S):
+        for file in _files.values():
+            if not file.closed:
+                file.write(b"")  # notes a loss at the log's end
+            file.log = None
 
 
 def tolerate_full_disk() -> None:
@@ -59,6 +127,7 @@ def tolerate_full_disk() -> None:
         except (OSError, ValueError):
             continue
         file.name = old.name
+        _files[name] = file
         unbuffered = isinstance(old.buffer, io.RawIOBase)
         new = io.TextIOWrapper(
             file if unbuffered else io.BufferedWriter(file),

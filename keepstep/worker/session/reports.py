@@ -1,7 +1,7 @@
 """Write the values of `run.report()`, one JSON line per step and rank.
 
-A line is written before the rank enters the commit barrier, so every committed step has one. A retried step
-may have several, of which the last is valid.
+A line is written before the rank enters the commit barrier, so every committed step has one. Only on blocked
+storage does it wait in memory instead. A retried step may have several, of which the last is valid.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import math
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch import Tensor
 
 from keepstep.core.retention import CUT_SUFFIX, OLDER_SUFFIX, report_file_limit_bytes
 from keepstep.errors import UsageError
+from keepstep.worker.process import output
 
 # Keys that Keepstep writes itself, or uses to tell the kinds of lines apart.
 RESERVED = frozenset({"step", "generation", "worker", "time_s", "final", "fingerprint", "resumed"})
@@ -41,6 +43,7 @@ class ReportWriter:
         self._descriptor = -1
         self._rank = -1
         self._warned = False
+        self._dropped_lines = 0
 
     def add(self, values: dict[str, Any]) -> None:
         """Add values to the current step's line. Raises UsageError for a reserved name or a non-number."""
@@ -66,18 +69,31 @@ class ReportWriter:
 
     def write(self, rank: int, line: dict[str, Any]) -> None:
         """Append one line for `rank`. On a write error, drop the line and warn once instead of raising."""
+        stamped = {**line, "worker": self._worker, "time_s": time.time()}
+        data = (json.dumps(stamped) + "\n").encode()
+        if self._world_size is None:
+            self._append_or_warn(rank, data)
+            return
+        # The warning shares the queue, so it waits until there is room.
+        if self._dropped_lines and output.log_thread.is_idle:
+            sys.stderr.write(
+                f"keepstep: {self._dropped_lines} reports of rank {rank} are lost: {output.TOO_SLOW}\n"
+            )
+            self._dropped_lines = 0
+        if not output.log_thread.run(partial(self._append_or_warn, rank, data), len(data)):
+            self._dropped_lines += 1
+
+    def _append_or_warn(self, rank: int, data: bytes) -> None:
         try:
-            self._append(rank, line)
+            self._append(rank, data)
         except OSError as error:
             if not self._warned:
                 self._warned = True
                 sys.stderr.write(f"keepstep: reports of rank {rank} are lost: {error}\n")
 
-    def _append(self, rank: int, line: dict[str, Any]) -> None:
+    def _append(self, rank: int, data: bytes) -> None:
         if rank != self._rank or self._room_bytes <= 0:
             self._open(rank)
-        stamped = {**line, "worker": self._worker, "time_s": time.time()}
-        data = (json.dumps(stamped) + "\n").encode()
         self._room_bytes -= len(data)
         if os.write(self._descriptor, data) < len(data):
             self._rank = -1  # reopen, so that the next line does not continue this partial one

@@ -30,6 +30,7 @@ from keepstep.worker.groups.barriers import LocalBarrier
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.process import output
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
@@ -54,6 +55,7 @@ class TransferResult:
 
 def open_fabric(session: Session, generation: Generation) -> None:
     """Create the store and the fabric of `generation`, replacing those of the previous one."""
+    output.write_in_background(session.worker)  # from here on, other ranks wait for this one
     older = session.store
     store = AgentStore(f"g{generation.number}/")
     with session.lock:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,10 @@ import torch
 
 from keepstep.client.step_reports import HEADER_FIELDS, read_reports
 from keepstep.errors import UsageError
+from keepstep.wire import file_thread
+from keepstep.worker.process import output
 from keepstep.worker.session.reports import ReportWriter
+from tests.support.waiting import wait_until
 
 
 def test_line_after_partial_write_starts_on_a_new_line(
@@ -80,3 +84,21 @@ def test_all_numeric_types_are_reported(tmp_path: Path) -> None:
     [line] = read_reports(tmp_path).lines[0]
     assert (line.step, line.values) == (7, {"a": 1, "b": 2, "c": 1, "d": 4, "e": 1})
     assert json.loads((tmp_path / "reports" / "rank-0.jsonl").read_text())["generation"] == 1
+
+
+def test_blocked_storage_delays_lines_and_drops_those_beyond_the_limit(tmp_path, monkeypatch, capsys) -> None:
+    storage = threading.Event()
+    monkeypatch.setattr(file_thread, "WAIT_S", 0.01)
+    monkeypatch.setattr(file_thread, "MAX_BACKLOG_BYTES", 2 * file_thread.CALL_BYTES)
+    monkeypatch.setattr("keepstep.worker.session.reports._ends_a_line", lambda path: storage.wait(20))
+    reports = ReportWriter(str(tmp_path), 0, world_size=1)
+    monkeypatch.setattr(output, "log_thread", file_thread.FileThread("test"))
+    output.log_thread.start()
+    for step in range(5):
+        reports.flush(0, step, 0)
+    storage.set()
+    wait_until(lambda: output.log_thread.is_idle, 20)
+    reports.flush(0, 5, 0)
+    assert output.log_thread.stop(20)
+    assert sorted(read_reports(tmp_path).counted(0)) == [0, 1, 5]
+    assert "3 reports of rank 0 are lost" in capsys.readouterr().err
