@@ -44,6 +44,7 @@ from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
 from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
@@ -602,6 +603,8 @@ def summary(controller: Controller, code: int, head: str, seconds: float) -> str
         if incidents
         else "no incident"
     )
+    if any((incident.get("evidence") or {}).get(STEPS_UNKNOWN) for incident in incidents):
+        what = count
     if lost and not incidents and controller.spec.checkpoints is not None:
         what += f", {counted(lost, 'step')} lost"
     ended = "finished" if code == 0 else f"ended with exit code {code}"
