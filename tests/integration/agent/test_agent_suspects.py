@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.core.actions import KillWorker
 from keepstep.core.detection.hangs import HangConfig, Suspicion
-from keepstep.core.events import NodeProgressed, WorkerExited, WorkerSuspected
+from keepstep.core.events import NodeProgressed, WorkerContinued, WorkerExited, WorkerSuspected
 
 pytestmark = pytest.mark.integration
 
@@ -67,6 +67,21 @@ def test_stopped_worker_is_reported_quickly_with_diagnostics(node: Any) -> None:
             assert (folder / "stdout.tail").read_text() == "last line\n"
             assert "State:\tT (stopped)" in (folder / "proc-status").read_text()
             assert not any(isinstance(e, WorkerSuspected) and e.worker == 1 for e in n.events)
+
+    asyncio.run(scenario())
+
+
+def test_long_stop_is_dumped_once_and_its_end_is_reported(node: Any) -> None:
+    async def scenario() -> None:
+        async with node(STACKS + TRAIN + "print('training')\nwork()") as n:
+            await n.start(0, 1)
+            await n.announce(3, 0, 1)
+            await n.until(lambda: n.log(0) and n.log(1), "no training")
+            os.kill(n.pid(0), signal.SIGSTOP)
+            await n.until(lambda: sum(isinstance(e, WorkerSuspected) for e in n.events) == 2, "no repetition")
+            os.kill(n.pid(0), signal.SIGCONT)
+            await n.event(WorkerContinued, worker=0)
+            assert [path.name for path in (n.run_dir / "evidence").iterdir()] == ["worker-0-1"]
 
     asyncio.run(scenario())
 

@@ -229,11 +229,11 @@ def test_controller_waits_for_the_last_replica_when_all_ranks_are_stopped(
         workers = job.nodes["node0"].workers()
         for worker in (0, 1):
             workers[worker].suspend()
-        job.wait_until(
-            lambda: "holds the only copy of its state" in job.controller.output, 30, "the last copy"
-        )
+        job.wait_until(lambda: "(and 1 more)" in str(job.status()["waiting_for"]), 30, "both reports")
+        time.sleep(8)  # twice the time after which one of them alone would be replaced
+        assert not job.ledger("incident")
         output = re.search(
-            r"rank \d: worker (\d) is stopped.*kill -CONT (\d+) on node0", job.controller.output
+            r"rank \d: worker (\d).*which is stopped.*kill -CONT (\d+) on node0", job.controller.output
         )
         assert output is not None, job.controller.output
         assert workers[int(output.group(1))].pid == int(output.group(2))

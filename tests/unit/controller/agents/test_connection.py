@@ -179,27 +179,25 @@ def test_intervals_grow_with_the_number_of_agents() -> None:
     assert beats.welcome(last).heartbeat_s == 0.5 and first._queue.empty(), "sent only once"
 
 
-def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None:
+def test_agent_is_only_disconnected_when_its_queue_overflows(tmp_path: Path) -> None:
     flood = [act.StandBy(worker=4, rehearse_rank=1)] * (connection.MAX_WAITING_MESSAGES + 50)
     machine = ScriptedMachine(
         {
             evt.AgentJoined: (act.StartWorker(worker=4, node="n", slot=0, reason="r"),),
             evt.StateReceived: flood,
-            evt.AgentLost: END,
+            evt.AgentDisconnected: END,
         }
     )
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
-            pass
-        await wait_until_async(lambda: not job.controller._links["n"].connected)
-        await job.controller._events.put(
-            evt.StateReceived(worker=4, generation=0, transfer_s=0.0, bytes=0, sources=())
-        )
-        await running
+            await job.controller._events.put(
+                evt.StateReceived(worker=4, generation=0, transfer_s=0.0, bytes=0, sources=())
+            )
+            await running
 
     run_scenario(tmp_path, machine, scenario)
-    assert "has stopped reading messages" in machine.received[-1].reason  # type: ignore[union-attr]
+    assert not any(isinstance(event, evt.AgentLost) for event in machine.received)
 
 
 @pytest.mark.parametrize(
