@@ -37,7 +37,6 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.origin import SUBMIT_KUBERNETES, SUBMIT_SLURM, JobOrigin
 from keepstep.core.policy.rules import Policy
 from keepstep.core.text import counted
-from keepstep.core.timeouts import DEFAULT_SPARE_TIMEOUT_S
 from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
@@ -114,8 +113,7 @@ class RunOptions(WorkerSettings):
     run_dir: Path
     endpoint: Endpoint | None
     bind: Endpoint
-    spare_timeout_s: float
-    spare_timeout_is_set: bool
+    spare_timeout_s: float | None
     spare_check_s: float
     spare_memory_bytes: int
     fill_grace_s: float
@@ -227,10 +225,7 @@ def resolve_run_options(
         run_dir=run_dir,
         endpoint=endpoint,
         bind=bind,
-        spare_timeout_s=DEFAULT_SPARE_TIMEOUT_S
-        if settings["spare_timeout"] is None
-        else settings["spare_timeout"],
-        spare_timeout_is_set=settings["spare_timeout"] is not None,
+        spare_timeout_s=settings["spare_timeout"],
         spare_check_s=settings["spare_check"],
         spare_memory_bytes=settings["spare_memory"],
         fill_grace_s=settings["fill_grace"],

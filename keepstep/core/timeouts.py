@@ -6,7 +6,6 @@ import statistics
 from dataclasses import dataclass
 
 MAX_TIMEOUT_S = 86_400.0
-DEFAULT_SPARE_TIMEOUT_S = 600.0
 # PyTorch's default timeouts of process groups.
 GLOO_TIMEOUT_S = 1800.0
 NCCL_TIMEOUT_S = 600.0

@@ -513,12 +513,13 @@ def _machine_config(options: RunOptions) -> JobConfig:
     expects_init = options.launch == "script" and calls_init(Path(options.script))
     unsupported_reason = _transparent_unsupported_reason(options)
     optional: dict[str, Any] = {} if options.max_restarts is None else {"max_restarts": options.max_restarts}
+    if options.spare_timeout_s is not None:
+        optional["spare_timeout_s"] = options.spare_timeout_s
     return JobConfig(
         world_size=options.world_size,
         spares=options.spares,
         job=options.job,
-        spare_timeout_s=options.spare_timeout_s,
-        spare_timeout_is_set=options.spare_timeout_is_set,
+        spare_timeout_is_set=options.spare_timeout_s is not None,
         switch_timeout_s=options.timeouts.get("switch", RULES["switch"].minimum_s),
         scale_switch_timeout="switch" not in options.timeouts,
         stall_timeout_s=options.timeouts.get("stall"),

@@ -13,6 +13,7 @@ from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_d
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
+from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.node_failure import may_explain_report
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.fallback import has_progress, train_unprotected
@@ -477,6 +478,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     elif not state.progress.setup_over:
         _restart_setup(state, reason, now_s)
     elif why := why_check_fails(state, SCRIPT):
+        blame_missing_nodes(state, now_s)
         _give_up(state, why, now_s)
     elif may_reconnect(state):
         generation = replacement_generation(newest, (), (), tuple(state.moves.retired))

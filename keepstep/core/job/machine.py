@@ -94,7 +94,7 @@ from keepstep.core.job.failures.node_failure import (
     probe_answered,
 )
 from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
-from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
+from keepstep.core.job.failures.policy_actions import advance_policy, signal_seen
 from keepstep.core.job.failures.worker_loss import process_lost
 from keepstep.core.job.launch.fallback import protection_unavailable
 from keepstep.core.job.launch.sizes import prior_updates_counted
@@ -192,7 +192,7 @@ class JobMachine:
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             judge_suspects(state, now_s)
-            evaluate_deferred_signals(state, now_s)
+            advance_policy(state, now_s)
             advance_preemptions(state, now_s)
             advance(state, now_s)
             forget_lost_observers(state)

@@ -8,7 +8,6 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.origin import ADD_NODE_ADVICE, JobOrigin
 from keepstep.core.policy.rules import Policy
-from keepstep.core.timeouts import DEFAULT_SPARE_TIMEOUT_S
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 
 
@@ -83,7 +82,7 @@ class JobConfig:
     is_test: bool = False
     drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s
     setup_timeout_s: float = 3600.0
-    spare_timeout_s: float = DEFAULT_SPARE_TIMEOUT_S
+    spare_timeout_s: float = 600.0
     spare_timeout_is_set: bool = False
     report_grace_s: float = 0.15
     gather_s: float = 0.01

@@ -131,7 +131,10 @@ class PartitionCheck:
 class Partition:
     """The isolation of a connected node, which began with `published` steps and was last confirmed at `seen_s`.
 
-    For `unreached`, see `PartitionCheck`.
+    Attributes:
+        unreached: See `PartitionCheck`.
+        covered_on: By rank of the node, where its mirror was complete when the isolation began. The rank soon reports
+            that mirror as unreachable, but it stays current, because an isolated rank commits no step.
     """
 
     since_s: float
@@ -139,6 +142,7 @@ class Partition:
     published: int
     missed_by: tuple[str, ...]
     unreached: set[str]
+    covered_on: Mapping[int, str]
 
 
 @dataclass(slots=True)

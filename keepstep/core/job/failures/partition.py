@@ -53,7 +53,13 @@ def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: flo
             published=call.published if known is None else known.published,
             missed_by=tuple(sorted(call.missing)),
             unreached=call.unreached,
+            covered_on=_mirrors_of(state, node) if known is None else known.covered_on,
         )
+
+
+def _mirrors_of(state: JobState, node: NodeState) -> dict[int, str]:
+    ranks = {state.rank_of(worker.number) for worker in state.members.of_node(node.name)}
+    return {rank: mirror.covered_on for rank, mirror in state.mirrors.by_rank.items() if rank in ranks}
 
 
 def partitioned_nodes(state: JobState, now_s: float) -> Iterator[Suspect]:
@@ -61,9 +67,11 @@ def partitioned_nodes(state: JobState, now_s: float) -> Iterator[Suspect]:
     for name, partition in list(state.node_health.partitions.items()):
         node = state.nodes[name]
         is_training = state.progress.published >= partition.published + PROGRESS_EVIDENCE_STEPS
-        is_outdated = now_s > partition.seen_s + 2 * VALID_S  # one check may be inconclusive
-        if is_training or is_outdated or node.loss_logged or node.link is not AgentConnectionState.CONNECTED:
+        if is_training or node.loss_logged or node.link is AgentConnectionState.LOST:
             del state.node_health.partitions[name]
+            continue
+        is_outdated = now_s > partition.seen_s + 2 * VALID_S  # one check may be inconclusive
+        if is_outdated or node.suspect:
             continue
         minimum_s = (PROGRESS_EVIDENCE_STEPS + 1) * state.moves.step_timer.step_s
         yield Suspect(
@@ -92,6 +100,8 @@ def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
 
 def _nodes_with_copies(state: JobState, node: NodeState) -> Iterator[str]:
     """Yield the nodes with the mirrors of a node's ranks, and those with their first few replicas."""
+    if (partition := state.node_health.partitions.get(node.name)) is not None:
+        yield from partition.covered_on.values()
     for worker in state.members.of_node(node.name):
         if (rank := state.rank_of(worker.number)) is not None:
             yield from mirror_nodes(state, rank)

@@ -50,7 +50,7 @@ def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
     _evaluate(state, event, now_s)
 
 
-def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
+def advance_policy(state: JobState, now_s: float) -> None:
     """Evaluate the signals that were deferred during setup, and end the probations whose signals have ceased."""
     for place in state.spare_pool.probations.take_due(now_s):
         end_probation(state, place, now_s)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from keepstep.core.job.protection.restart_budget import may_start_workers
 from keepstep.core.state.job_state import JobState
@@ -31,17 +31,19 @@ def live_holders(state: JobState, rank: int) -> Iterator[Worker]:
                 yield worker
 
 
-def mirror_nodes(state: JobState, rank: int) -> set[str]:
+def mirror_nodes(state: JobState, rank: int, covered_on: Mapping[int, str] | None = None) -> set[str]:
     """Return the nodes that are needed to rebuild the shard of `rank` from mirrors, or none if that is impossible.
 
-    Without a live holder, each rank of the shard needs its own mirror.
+    Without a live holder, each rank of the shard needs its own mirror. `covered_on` stands in for the ranks that
+    report none.
     """
     shard, found = state.protection.shards.get(rank), set()
     for one in [rank] if shard is None else state.ranks_with_shard(shard):
         mirror = state.mirrors.by_rank.get(one)
-        if mirror is None or mirror.covered_on not in state.peer_directory.connected_nodes:
+        node = (mirror and mirror.covered_on) or (covered_on or {}).get(one, "")
+        if node not in state.peer_directory.connected_nodes:
             return set()
-        found.add(mirror.covered_on)
+        found.add(node)
     return found
 
 

@@ -105,8 +105,10 @@ def why_not_lossless(state: JobState, suspects: Collection[SuspectKey], now_s: f
 def has_copies_elsewhere(state: JobState, lost: Collection[int], nodes: Collection[str] = ()) -> bool:
     """Return whether the `lost` members could be restored without each other and without these nodes."""
     unusable = {*nodes, *state.node_health.suspected}
+    covered_on: dict[int, str] = {}
     for partition in state.node_health.partitions.values():
         unusable |= partition.unreached
+        covered_on |= partition.covered_on
     # A survivor that holds the GIL cannot vote, so a recovery restarts it too.
     needed = {*lost, *state.stalls.holding_gil(state.progress.published)}
     ranks = {
@@ -125,7 +127,7 @@ def has_copies_elsewhere(state: JobState, lost: Collection[int], nodes: Collecti
         holders = live_holders(state, rank)
         has_replica = any(holder.number not in needed and holder.node not in unusable for holder in holders)
         is_stashed = stashed_by.get(shard) in state.members.slots and stashed_by[shard] not in unusable
-        mirrors = mirror_nodes(state, rank)
+        mirrors = mirror_nodes(state, rank, covered_on)
         if not (has_replica or is_stashed or (mirrors and mirrors.isdisjoint(unusable))):
             return False
     return True

@@ -154,3 +154,11 @@ def test_gpu_is_not_avoided_for_its_peers_exit():
     job.send(failure(REMOTE))
     job.advance_time(1)
     assert not job.machine.state.node_groups.avoids(("a", 0), job.now_s)
+
+
+def test_silent_node_explains_an_unprotected_jobs_failure_report():
+    job = unprotected()
+    job.send(SILENT)
+    report_failure(job, 0)
+    job.advance_time(3600)
+    assert_node_is_blamed(job)

@@ -8,6 +8,7 @@ from keepstep.core.actions import DropAgent, Probe
 from keepstep.core.events import NodeProgressed, ProbeAnswered, ReachabilityChanged
 from tests.unit.core.harness import Job, of
 from tests.unit.core.job.failures.test_node_failure import cluster, place, two_and_a_spare_node
+from tests.unit.core.job.protection.test_mirrors import covered, report
 
 MISSED = ReachabilityChanged(node="b", answered=False)
 
@@ -71,3 +72,12 @@ def test_probes_are_limited_when_all_nodes_report() -> None:
     for name in nodes:
         job.send(ReachabilityChanged(node=name, answered=False))
     assert 0 < len(of(Probe, job.past)) < 100
+
+
+@pytest.mark.parametrize("was_covered", [True, False])
+def test_mirror_that_times_out_in_the_partition_still_counts(was_covered: bool) -> None:
+    job = covered(dict.fromkeys("abcd", 2), "wxyz")
+    if was_covered:
+        assert not is_lost_in_partition(job, "acd", seconds=2)
+    report(job, 2, "unreachable")
+    assert is_lost_in_partition(job, "acd") == was_covered
