@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
@@ -107,7 +108,9 @@ def garbage() -> None:
 
 
 def shutdown_of_the_child() -> None:
-    vars(overhead)["held"] = recorded_event()
+    # The globals of a real module may happen to outlive the shutdown.
+    sys.modules["keepstep.holder"] = ModuleType("keepstep.holder")
+    vars(sys.modules["keepstep.holder"])["event"] = recorded_event()
     assert_child_survives(sys.exit)
 
 
