@@ -27,6 +27,7 @@ from tests.cuda.campaign.plan import (
     NVLINK,
     RANKS,
     RANKS_PER_NODE,
+    STEPS_PER_EPOCH,
     WITH_BLOCKED_PEER,
     GpuFault,
     GpuJobPlan,
@@ -131,6 +132,9 @@ class GpuCampaign:
             forms = {fault.rank: "stuck_kernel"}
         pids = {rank: self._live[rows[rank]["node"]].workers()[rows[rank]["worker"]].pid for rank in forms}
         step = self._step() + NOTICE_STEPS
+        if fault.form == "killed_loader_worker":
+            # Late in an epoch, the worker has sent all its batches, and its death is no fault.
+            step += -step % STEPS_PER_EPOCH
         for rank, form in forms.items():
             write_atomically(self._folder / f"fault-{pids[rank]}", f"{form} {step} {fault.place}")
         if fault.form == LOST_IN_COLLECTIVE:
