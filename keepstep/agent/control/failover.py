@@ -14,6 +14,7 @@ import shutil
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ from keepstep.core.failover.messages import (
 )
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode, from_json
+from keepstep.wire.file_thread import FileThread
 
 POLL_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 2.0
@@ -60,6 +62,8 @@ class RaftFollower:
         self._lines: list[str] = []  # one per ledger entry
         # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
+        self._thread = FileThread("keepstep-replica")
+        self._write_error: OSError | None = None  # of the last write of entries
         self._stale = False  # whether the state file is out of date
         # kit (failover state), addresses and after_s from the latest request
         self._settings: dict[str, Any] = {}
@@ -115,7 +119,6 @@ class RaftFollower:
         self._stale |= before != asdict(promise)
         self._apply(request, reply, [json.dumps(entry) + "\n" for entry in about["entries"]])
         try:
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._stale |= settings != self._settings
             self._settings = settings
             if self._stale:
@@ -143,16 +146,33 @@ class RaftFollower:
             self._written = None
 
     def _write_entries(self) -> None:
-        """Bring the file up to date, usually by appending a few lines."""
-        written, self._written = self._written, None  # forces a rewrite if this write fails partway
-        if written is None:
-            _replace(self._folder / ENTRIES_FILE, "".join(self._lines))
-        elif more := self._lines[written:]:
-            with (self._folder / ENTRIES_FILE).open("a") as file:
-                file.writelines(more)
+        """Bring the file up to date, usually by appending a few lines. Raises OSError.
+
+        Steps need the event loop. So while the storage is blocked, entries wait in memory, as with a full disk.
+        """
+        if not self._thread.is_idle:
+            return
+        written = None if self._write_error else self._written  # a write may have failed partway
         self._written = len(self._lines)
+        if written != self._written:
+            self._thread.run(partial(self._store_lines, self._lines[written:], is_whole=written is None))
+        if (error := self._write_error) is not None:
+            raise error
+
+    def _store_lines(self, lines: list[str], *, is_whole: bool) -> None:
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if is_whole:
+                _replace(self._folder / ENTRIES_FILE, "".join(lines))
+            else:
+                with (self._folder / ENTRIES_FILE).open("a") as file:
+                    file.writelines(lines)
+            self._write_error = None
+        except OSError as error:
+            self._write_error = error
 
     def _write_state(self) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         state = {"promise": asdict(self._voter.promise), "about": self._settings}
         _replace(self._folder / STATE, json.dumps(state))
         self._stale = False
@@ -204,6 +224,13 @@ class RaftFollower:
     async def run(self) -> None:
         """Start an election whenever the controller has been unreachable for too long. Runs until cancelled."""
         self._load_saved()
+        self._thread.start()
+        try:
+            await self._watch_controller()
+        finally:
+            self._thread.stop(POLL_INTERVAL_S)
+
+    async def _watch_controller(self) -> None:
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             if not self._voter.is_voter or self._outage_s() < float(self._settings["after_s"]):

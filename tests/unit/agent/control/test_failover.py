@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -230,3 +231,32 @@ def test_a_majority_decides_without_waiting_for_an_unreachable_voter(tmp_path: P
 
     follower._request_vote = vote  # type: ignore[method-assign]
     assert asyncio.run(asyncio.wait_for(follower._run_ballot(trial=False), 10))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_blocked_replica_does_not_block_the_event_loop(tmp_path: Path) -> None:
+    follower = Follower(tmp_path)
+    file = tmp_path / "deputy-a" / ENTRIES_FILE
+
+    async def scenario() -> None:
+        running = asyncio.create_task(follower.run())
+        await asyncio.sleep(0)
+        await follower.keep(append_request("1"))
+        await wait_until_async(lambda: follower._thread.is_idle)
+        first = file.read_text()
+        file.unlink()
+        os.mkfifo(file)  # opening it blocks until there is a reader
+        for after in (1, 2):
+            assert decode(
+                await follower.keep(append_request(str(after + 1), after=after, before=str(after)))
+            ).ok
+        second = file.read_text()
+        file.unlink()
+        file.write_text(first + second)
+        await wait_until_async(lambda: follower._thread.is_idle)
+        await follower.keep(append_request("4", after=3, before="3"))
+        await wait_until_async(lambda: follower.written == ["1", "2", "3", "4"])
+        running.cancel()
+
+    asyncio.run(scenario())
