@@ -56,13 +56,20 @@ def wait(attempt: Callable[[float], object], timeout_s: float) -> bool:
     Args:
         attempt: Blocks for up to the given seconds, and returns a false value if they have passed.
     """
-    deadline_s = running_s() + timeout_s
-    left_s = timeout_s
-    while not attempt(left_s):
-        left_s = deadline_s - running_s()
-        if left_s <= 0:
-            return False
-    return True
+    return any(attempt(left_s) for left_s in _times_left_s(timeout_s))
+
+
+def _times_left_s(timeout_s: float) -> Iterator[float]:
+    """Yield the limit for each attempt of a wait.
+
+    A wait that blocks the watcher stops the clock, so it also ends if the clock stood still for a whole attempt.
+    """
+    began_s = running_s()
+    deadline_s = began_s + timeout_s
+    yield timeout_s
+    while began_s < (now_s := running_s()) < deadline_s:
+        began_s = now_s
+        yield deadline_s - now_s
 
 
 def wait_for(condition: threading.Condition, predicate: Callable[[], object], timeout_s: float) -> bool:
@@ -82,8 +89,7 @@ def join(thread: threading.Thread, timeout_s: float) -> bool:
 
 def get(source: queue.Queue[_Item] | queue.SimpleQueue[_Item], timeout_s: float) -> _Item:
     """Like `source.get`, in running time. Raises `queue.Empty`."""
-    deadline_s = running_s() + timeout_s
-    while (left_s := deadline_s - running_s()) > 0:
+    for left_s in _times_left_s(timeout_s):
         with contextlib.suppress(queue.Empty):
             return source.get(timeout=left_s)
     return source.get_nowait()

@@ -12,7 +12,7 @@ class DaemonLoop(asyncio.SelectorEventLoop):
     """An event loop that runs on `clock.running_s`, and is that clock's watcher.
 
     A blocked or starved loop reads no messages, so the clock stops then too, for all threads. A wait that blocks
-    the loop must therefore take its deadline from `time.monotonic`.
+    the loop must therefore use `clock.wait`, or take its deadline from `time.monotonic`.
     """
 
     def time(self) -> float:

@@ -60,6 +60,14 @@ def test_wait_goes_on_for_the_time_that_a_pause_took_from_it(machine: SimpleName
     assert limits_s == [1.5, 1.0, 0.5]
 
 
+def test_wait_that_blocks_the_watcher_ends(machine: SimpleNamespace) -> None:
+    def attempt(left_s: float) -> bool:
+        machine.now_s += left_s
+        return machine.now_s > 1000
+
+    assert not clock.wait(attempt, 5)
+
+
 def test_waits_time_out_without_a_pause() -> None:
     with (condition := threading.Condition()):
         assert not clock.wait_for(condition, lambda: False, 0.01)
