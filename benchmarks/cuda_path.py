@@ -167,7 +167,7 @@ def stuck_gpu_detect_s() -> float:
             if status or [(incident["rank"], incident["steps_lost"]) for incident in incidents] != [(1, 0)]:
                 sys.exit(f"the stuck GPU was not replaced:\n{job.last_output()}")
         launched_s = float(Path(folder, "run/logs/worker-1.stdout").read_text())
-        return round(float(incidents[0]["opened_s"]) - launched_s, 1)
+        return round(float(incidents[0]["time_s"]) - launched_s, 1)
 
 
 def main(options: Options) -> None:

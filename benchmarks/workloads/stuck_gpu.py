@@ -20,7 +20,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 for step in range(9):
     time.sleep(STEP_S)
     if step == 6 and os.environ["KEEPSTEP_WORKER"] == "1":
-        print(time.monotonic())
+        print(time.time())
         control.launch_stuck_kernel()
     model(torch.ones(4, 16, device="cuda")).sum().backward()
     optimizer.step()

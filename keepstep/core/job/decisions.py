@@ -13,11 +13,11 @@ from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_d
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.checkpointing.memory_save import can_save_from_memory
 from keepstep.core.job.ending.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
-from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.node_failure import may_explain_report
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.fallback import has_progress, train_unprotected
 from keepstep.core.job.launch.sizes import smaller_size
+from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.protection.copies import rebuilds_without_survivor
 from keepstep.core.job.protection.mirrors import update_mirrors

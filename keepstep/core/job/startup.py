@@ -7,7 +7,6 @@ from itertools import islice
 
 from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.checkpointing.own_checkpoints import own_saves_since
-from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.launch.first_start import (
     assign_ranks,
@@ -25,6 +24,7 @@ from keepstep.core.job.launch.sizes import (
     smaller_size,
     usable_nodes,
 )
+from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.protection.restart_budget import may_restart_all, needs_explicit_limit
 from keepstep.core.job.resuming import (
     candidates_are_known,

@@ -10,8 +10,8 @@ from keepstep.core.job.checkpointing.last_save import save_before_ending
 from keepstep.core.job.checkpointing.saving import is_committing
 from keepstep.core.job.ending.early_exit import end_or_check_again
 from keepstep.core.job.ending.step_mismatch import diagnose_truncation
-from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
 from keepstep.core.job.failures.worker_loss import member_lost
+from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.restart_budget import may_restart_all

@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Sequence
 
-from keepstep.core.job.failures.missing_nodes import blame_missing_nodes
+from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.protection.self_checks import why_no_mode
 from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
