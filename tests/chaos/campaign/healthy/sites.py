@@ -184,9 +184,12 @@ class SlurmSite(HealthySite):
         super().__init__(plan, folder)
         if reason := slurm.missing():
             skip_or_fail("slurmctld", reason)
+        # All test clusters share /dev/shm and their nodes' names, so concurrent jobs need different names.
+        name = f"healthy{os.getpid()}"
         self.job = Submitted.start(
             stack.enter_context(slurm.slurm(folder / "slurm")),
             folder,
+            f"--name={name}",
             f"--nodes={plan.ranks}",
             f"--spare-nodes={plan.spares}",
             "--nproc-per-node=1",
@@ -197,7 +200,8 @@ class SlurmSite(HealthySite):
             KEEPSTEP_PRELOAD="",
             KEEPSTEP_FINGERPRINT="",
         )
-        self.run = self.job.run
+        self.run = RunDirectory(self.job.run.path.with_name(f"{name}-{self.job.id}"))
+        self.job.run = self.run
 
     def exit_codes(self) -> list[int | None]:
         assert self.job.field("Restarts") == "0", f"the job was requeued:\n{self.output()}"
