@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
@@ -207,7 +206,7 @@ def _report_wait(
         worker = state.members.workers[first.key]
         advice = f"kill -CONT {worker.pid} on" if worker.pid else "on"
         text = f"{name_suspects(state, awaited)}, which is stopped ({advice} {worker.node})"
-    until_s = min((time.at_s for time in times.values()), default=math.inf)
+    until_s = min(time.at_s for suspect, time in times.items() if suspect.key == first.key)
     suspicions.silent = Awaited(text, first.observation.since_s, until_s)
     if first.key not in suspicions.logged:
         suspicions.logged.update(suspect.key for suspect in awaited)

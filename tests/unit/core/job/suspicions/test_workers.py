@@ -9,6 +9,7 @@ import pytest
 from keepstep.client.views.status import waiting_line
 from keepstep.core.actions import Announce, InterruptStep, KillWorker
 from keepstep.core.events import (
+    AgentDisconnected,
     GroupTimedOut,
     Progressed,
     RanksAwaited,
@@ -21,7 +22,8 @@ from keepstep.core.events import (
 from keepstep.core.timeouts import Workload
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
-from tests.unit.core.harness import of, training
+from tests.unit.core.cluster import cluster
+from tests.unit.core.harness import of, report_failure, training
 from tests.unit.core.transparent_job import in_setup, kill_rank, killed, launched, with_shards
 
 
@@ -140,6 +142,15 @@ def test_injected_stop_in_the_setup_does_not_outlast_a_proof() -> None:
     job = in_setup(is_test=True)
     stop(job, 1, seconds=61)
     assert killed(job)[0] == 1
+
+
+def test_status_gives_the_deadline_of_the_suspect_that_it_names() -> None:
+    job = cluster(dict.fromkeys("abc", 1), world_size=3, shards="xyz")
+    job.send(AgentDisconnected(node="c", reason="reset"))
+    report_failure(job, 0)
+    stop(job, 1, seconds=0)
+    awaited = job.machine.snapshot()["awaited"]
+    assert "is stopped" in awaited["for"] and awaited["until_s"] == pytest.approx(job.now_s + 1800, abs=1)
 
 
 def test_shorter_timeout_of_a_group_ends_the_wait() -> None:
