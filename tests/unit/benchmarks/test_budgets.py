@@ -15,7 +15,7 @@ PUBLISHED = budgets.read_published()
 @pytest.fixture(autouse=True)
 def published(monkeypatch: pytest.MonkeyPatch) -> None:
     values = {
-        "recovery": {"node_cut_max_s": 2.2, "ddp3_hot_kill_s": 0.1},
+        "recovery": {"node_loss_max_s": 2.2, "ddp3_hot_kill_s": 0.1},
         "transparent": {"step_ratio": 0.97, "late_recovery_s / early_recovery_s": 1.0},
         "sharded": {"step_ratio": 1.06},
         "transfer": {"fraction_of_tcp": 0.96},
@@ -30,21 +30,21 @@ def check(benchmark: str, **figures: float) -> None:
 
 
 def test_run_that_meets_its_targets_prints_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    check("recovery", node_cut_max_s=1.7, ddp3_hot_kill_s=0.2, identical_runs=12, runs=12, kills=50)
+    check("recovery", node_loss_max_s=1.7, ddp3_hot_kill_s=0.2, identical_runs=12, runs=12, kills=50)
     assert capsys.readouterr().out == ""
 
 
 def test_missed_target_is_printed_without_failing(capsys: pytest.CaptureFixture[str]) -> None:
-    check("recovery", node_cut_max_s=2.31)
-    assert capsys.readouterr().out == "missed target: node_cut_max_s is 2.31 s, expected at most 2.00 s\n"
+    check("recovery", node_loss_max_s=2.31)
+    assert capsys.readouterr().out == "missed target: node_loss_max_s is 2.31 s, expected at most 2.00 s\n"
 
 
 def test_each_regression_is_listed_even_within_its_target() -> None:
     with pytest.raises(SystemExit) as ended:
-        check("recovery", node_cut_max_s=4.5, ddp3_hot_kill_s=0.21)
+        check("recovery", node_loss_max_s=4.5, ddp3_hot_kill_s=0.21)
     assert ended.value.code == (
         "regression: ddp3_hot_kill_s is 0.21 s, expected at most 0.20 s (published: 0.10 s)\n"
-        "regression: node_cut_max_s is 4.50 s, expected at most 4.40 s (published: 2.20 s)"
+        "regression: node_loss_max_s is 4.50 s, expected at most 4.40 s (published: 2.20 s)"
     )
 
 

@@ -52,7 +52,7 @@ def test_large_fleet_reports_first_steps_immediately_and_spreads_later_ones() ->
 def test_timing_interval_scales_with_the_progress_interval_up_to_a_minute(
     progress_s: float, interval_s: float
 ) -> None:
-    vitals = Sampler(Mock(), Mock(), node="n", send=Mock(), suspect=Mock())
+    vitals = Sampler(Mock(), Mock(), node="n", send=Mock(), suspect=Mock(), sampled=Mock())
     vitals.set_progress_interval(progress_s)
     assert vitals._timings.interval_s == interval_s
 

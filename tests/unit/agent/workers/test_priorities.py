@@ -108,7 +108,9 @@ def test_spares_keep_their_priority_until_one_is_idle(monkeypatch, phase: Phase,
     phases = {10: Phase.STEP, 11: Phase.SETUP, 12: phase}
     workers = [Mock(pid=pid, segment=Mock(phase=own, path="/job/page")) for pid, own in phases.items()]
     pool = Mock(is_spare=lambda worker: worker.pid > 10)
-    sampler.Sampler(pool, Mock(), node="n", send=Mock(), suspect=Mock())._update_priorities(workers, 1.0)
+    sampler.Sampler(pool, Mock(), node="n", send=Mock(), suspect=Mock(), sampled=Mock())._update_priorities(
+        workers, 1.0
+    )
     priorities.update.assert_called_once_with(Path("/job"), [10], needed, 1.0)
 
 

@@ -34,11 +34,17 @@ from keepstep.worker.session.session import Session
 OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
 
 
+@pytest.fixture(autouse=True)
+def no_log_thread(monkeypatch):
+    monkeypatch.setattr("keepstep.worker.process.output.write_in_background", Mock())
+
+
 class SupersededSession:
     """A fake session that connects for OLDER. `during_dial()` runs once the store's socket is registered."""
 
     def __init__(self, during_dial: Callable[[], None] = lambda: None) -> None:
-        self.machine = WorkerMachine(1)
+        self.worker = 1
+        self.machine = WorkerMachine(self.worker)
         self.announce(OLDER)
         self.lock = threading.RLock()
         self.store: Any = None
