@@ -211,4 +211,4 @@ def _report_wait(
     if first.key not in suspicions.logged:
         suspicions.logged.update(suspect.key for suspect in awaited)
         outlook = f"because {why_costly}" if why_costly else "before replacing it"
-        state.log(f"waiting up to {max(0.0, until_s - now_s):.0f} s for {text}, {outlook}", "warning")
+        state.log(f"waiting up to {max(1.0, until_s - now_s):.0f} s for {text}, {outlook}", "warning")
