@@ -160,13 +160,13 @@ def run_scenarios(
     spares: int,
     symmetric: bool = True,
     loaders: int = 0,
-    tools: Path | None = None,
+    site: Path | None = None,
 ) -> JobResult:
     """Run a job through all scenarios. Failures are recorded in the result instead of being raised.
 
     Args:
         loaders: DataLoader workers per rank. The baseline uses the number in `arguments`.
-        tools: A directory to put first on the agent's PATH.
+        site: A directory to put first on the job's PYTHONPATH.
     """
     baseline = reference(references, arguments, ranks).reports
     until = int(arguments[arguments.index("--until") + 1])
@@ -177,7 +177,7 @@ def run_scenarios(
     more = ["--permit", str(permit)]
     more += ["--symmetric"] if symmetric else []
     more += ["--workers", str(loaders)] if loaders else []
-    path = os.environ["PATH"] if tools is None else f"{tools}:{os.environ['PATH']}"
+    path = {} if site is None else {"PYTHONPATH": f"{site}:{os.environ['PYTHONPATH']}"}
     quoted = "[" + ", ".join(f'"{fault}"' for fault in faults) + "]"
     script, *flags = arguments if arguments[0].endswith(".py") else (SCRIPT, *arguments)
     with LaunchedJob(
@@ -186,7 +186,7 @@ def run_scenarios(
         ranks=ranks,
         spares=spares,
         run_dir=result.run_dir,
-        environment=environment(KEEPSTEP_FAULTS=quoted, KEEPSTEP_MAX_RESTARTS="1000", PATH=path),
+        environment=environment(KEEPSTEP_FAULTS=quoted, KEEPSTEP_MAX_RESTARTS="1000", **path),
     ) as job:
         try:
             _drive(job, result, scheduled, baseline, permit, until, "hot" if symmetric else "warm")

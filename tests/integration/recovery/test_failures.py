@@ -48,16 +48,29 @@ def kill_a_loader_worker(job: LaunchedJob) -> None:
     loader.kill()
 
 
-def blocking_nvidia_smi(folder: Path) -> Path:
-    """Create a fake nvidia-smi that blocks while the file `hold` exists.
+DELAYED_KILLS = """
+import asyncio, pathlib, runpy, sys
 
-    An agent kills a suspect worker after querying its devices, so this delays the kill by up to 2 s.
-    """
-    tools = folder / "tools"
-    tools.mkdir()
-    (tools / "nvidia-smi").write_text(f"#!/bin/sh\nwhile [ -e '{folder}/hold' ]; do sleep 0.02; done\n")
-    (tools / "nvidia-smi").chmod(0o755)
-    return tools
+if sys.orig_argv[1:4] == ["-m", "keepstep", "run"]:
+    from keepstep.agent.watchdog.suspects import SuspectReporter
+
+    async def delayed(*arguments, kill=SuspectReporter.kill):
+        while (pathlib.Path(__file__).parents[1] / "hold").exists():
+            await asyncio.sleep(0.02)
+        await kill(*arguments)
+
+    SuspectReporter.kill = delayed
+runpy.run_path({shadowed!r})
+"""
+
+
+def site_that_delays_kills(folder: Path) -> Path:
+    """Create a sitecustomize with which the agent kills no worker while the file `hold` exists."""
+    site = folder / "site"
+    site.mkdir()
+    shadowed = Path(__file__).parents[2] / "prefork" / "sitecustomize.py"
+    (site / "sitecustomize.py").write_text(DELAYED_KILLS.format(shadowed=str(shadowed)))
+    return site
 
 
 def wake_when_replaced(job: LaunchedJob) -> None:
@@ -231,7 +244,7 @@ class DoubleFailures:
             [*scenarios, *cls.more],
             ranks=cls.ranks,
             spares=2,
-            tools=blocking_nvidia_smi(own),
+            site=site_that_delays_kills(own),
         )
 
     @pytest.mark.parametrize("name", SECOND_FAULTS)
