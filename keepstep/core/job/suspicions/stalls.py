@@ -28,6 +28,8 @@ from keepstep.core.timeouts import RULES, Workload
 
 HARMLESS_STALL_FACTOR = 2.0
 LAST_COPY_FACTOR = 2.0  # a rollback costs more than a longer wait
+# A transparent rank reports its group's timeout itself, and fails as under torchrun if it recurs. That comes first.
+GROUP_TIMEOUT_GRACE_S = 60.0
 
 
 def ranks_stalled(state: JobState, event: RanksStalled, now_s: float) -> None:
@@ -63,8 +65,11 @@ def ranks_stalled(state: JobState, event: RanksStalled, now_s: float) -> None:
         state.stalls.watched_s = {}
     elif (blocked_s := _blocked_on_gpus_s(state, event)) is not None:
         observation = _observe(state, blocked_s, now_s)
-        if now_s >= when_to_act(observation, WaitCosts(timeout_s=_timeout_s(state))).at_s:
-            reason = f"all ranks are blocked, and a GPU made no progress for {_timeout_s(state):g} s"
+        timeout_s = _timeout_s(state)
+        if state.transparent and not state.config.hang_timeout_s:
+            timeout_s += GROUP_TIMEOUT_GRACE_S
+        if now_s >= when_to_act(observation, WaitCosts(timeout_s=timeout_s)).at_s:
+            reason = f"all ranks are blocked, and a GPU made no progress for {timeout_s:g} s"
             _report_failure(state, _longest_waiting(state, event), reason, observation, now_s, timed_out=True)
 
 

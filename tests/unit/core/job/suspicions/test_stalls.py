@@ -90,8 +90,9 @@ def test_stall_that_ended_by_itself_raises_the_limit():
     assert killed(job) == [0]
 
 
-@pytest.mark.parametrize(("config", "limit_s"), [({}, 7200.0), ({"hang_timeout_s": 600.0}, 600.0)])
+@pytest.mark.parametrize(("config", "limit_s"), [({}, 7260.0), ({"hang_timeout_s": 600.0}, 600.0)])
 def test_timeout_reconnects_ranks_that_are_all_blocked(config, limit_s):
+    """The script's own timeout gets a minute to take effect first."""
     job = with_shards("ab", **config)
     job.send(ScriptTimeoutsChanged(worker=0, timeout_s=7200.0))
     stall(job, in_collective_s={0: limit_s - 1}, holding_gil_s={1: limit_s - 1})
