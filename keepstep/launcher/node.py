@@ -143,8 +143,8 @@ class NodeExit:
             self._terminal.log_line(
                 f"{number.name}: this node is leaving the job (repeat to force)", "warning"
             )
-        if self.agent is not None:
-            self.agent.leave(number.name, hard=again, forward=number)
+        if agent is not None:
+            agent.leave(number.name, hard=again, forward=number)
 
 
 class _Node:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
+from keepstep.core.detection.rule import Symptom
 from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import KEEPSTEP_EXITS, OUT_OF_MEMORY, is_peer_error
@@ -271,7 +272,7 @@ def _why_needless(record: FailureRecord, outcome: FailureOutcome) -> str | None:
         return None
     if record.refuted:
         return record.refuted
-    was_silent = record.suspicion.get("symptom") in ("stopped", "unreachable")
+    was_silent = record.suspicion.get("symptom") in (Symptom.STOPPED, Symptom.UNREACHABLE)
     if was_silent and not record.victims and outcome in LOSSLESS_OUTCOMES:
         return "the suspect returned before it was given up"
     # After the script's own timeout, the job would have ended even though its nodes came back.
@@ -291,7 +292,7 @@ def _was_only_inactive(record: FailureRecord) -> bool:
     if not record.victims or any(victim.get("cause") != "suspicion" for victim in record.victims):
         return False
     if record.suspicion:
-        return record.suspicion.get("symptom") == "inactive" and not record.suspicion.get("timed_out")
+        return record.suspicion.get("symptom") == Symptom.INACTIVE and not record.suspicion.get("timed_out")
     return all(_INACTIVE_RANK in str(victim.get("reason")) for victim in record.victims)
 
 
@@ -497,7 +498,7 @@ def _cause_of_migration(record: FailureRecord, reason: str) -> Finding:
 
 
 def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:
-    if record.suspicion.get("symptom") == "stalled":
+    if record.suspicion.get("symptom") == Symptom.STALLED:
         return Cause.UNKNOWN, LOW, reason
     worker = str(record.victims[0]["worker"]) if record.victims else ""
     state = ((record.incident.get("evidence") or {}).get(worker) or {}).get("state")

@@ -56,7 +56,7 @@ class JobConfig:
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
         stall_timeout_s: How long a GPU or a survivor's interpreter may stand still; None scales with the step time.
-        collective_timeout_s: The user's limit for a collective that lacks nobody.
+        collective_timeout_s: The user's limit for a collective that all its members have entered.
         hang_timeout_s: As in `HangConfig`.
         can_preempt: Machines can be preempted from a scheduler.
         nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.

@@ -74,7 +74,7 @@ class Suspicions:
     """The state of `keepstep.core.job.suspicions`.
 
     Attributes:
-        stopped: By worker, the latest report that it is stopped.
+        stopped: By worker, the first report of its current stop.
         script_timeouts_s: By rank, the longest timeout of its process groups.
         nccl_retries_s: See `WaitCosts`, as for `lossless_since_s`.
         awaited_since_s: Since when some rank is no suspect, or None if all are.

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from keepstep.core.detection.rule import Symptom
 from keepstep.core.job.protection.placement import group_of, initial_groups, node_preference
 from keepstep.core.job.protection.restart_budget import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.job.scheduling.backfill import reclaim_slot
@@ -149,7 +150,7 @@ def _count_suspicions(state: JobState, now_s: float) -> None:
     if state.incident is None:
         return
     # If a GPU has really stopped, a replacement on it would stall too.
-    has_stalled = state.incident.evidence.get(SUSPICION, {}).get("symptom") == "stalled"
+    has_stalled = state.incident.evidence.get(SUSPICION, {}).get("symptom") == Symptom.STALLED
     for victim in state.incident.victims:
         if victim.cause in ("suspicion", "node") and victim.node in state.members.slots:
             worker = state.members.workers[victim.worker]
