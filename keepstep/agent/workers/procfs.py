@@ -19,6 +19,7 @@ class Stat:
         children_ticks: The CPU time of reaped children.
         exit_code: The status in waitpid(2) format, valid once `ending` is set.
         ending: Whether the main thread is exiting.
+        has_program: False during execve(2), in a zombie and in a kernel thread. The environment then reads as empty.
     """
 
     state: str
@@ -31,6 +32,7 @@ class Stat:
     ending: bool = False
     threads: int = 1
     page_faults: int = 0
+    has_program: bool = True
 
 
 def read(pid: int, name: str, limit: int = 64 << 10) -> bytes | None:
@@ -65,6 +67,7 @@ def stat(pid: int) -> Stat | None:
         ending=bool(int(fields[6]) & _PF_EXITING),
         threads=int(fields[17]),
         page_faults=int(fields[7]) + int(fields[9]),
+        has_program=int(fields[23]) != 0,  # the address of its code
     )
 
 

@@ -50,30 +50,37 @@ def sweep(segment_dir: Path) -> None:
 
 def _has_ended(pid: int, started: int) -> bool:
     if (found := procfs.stat(pid)) is None:
-        return not os.path.exists(
-            f"/proc/{pid}"
-        )  # the read also fails if this process has no free descriptor
+        # The read also fails if this process has no free descriptor.
+        return not os.path.exists(f"/proc/{pid}")
     return found.started != started or found.ending or found.state in "ZX"
 
 
 def _kill_session(leader: int, segment_dir: Path) -> bool:
-    """Kill what a dead holder has started, and return whether there was any.
+    """Kill what a dead holder has started, and return whether any of that may still run.
 
     Ninja gives each compiler a process group, so they survive the holder's. They would write into the next build.
     """
     if (reused := procfs.stat(leader)) is not None and not _has_ended(leader, reused.started):
         return False
-    members = [
-        pid
-        for pid in procfs.pids()
-        if (found := procfs.stat(pid)) is not None
-        and found.session == leader
-        and procfs.environment(pid).get("KEEPSTEP_PAGE", "").startswith(f"{segment_dir}/")
-    ]
-    for pid in members:
-        with contextlib.suppress(OSError):
-            os.kill(pid, signal.SIGKILL)
-    return bool(members)
+    may_have_members = False
+    for pid in procfs.pids():
+        found = procfs.stat(pid)
+        if found is None or found.session != leader or found.ending:
+            continue
+        environment = procfs.environment(pid)
+        if environment.get("KEEPSTEP_PAGE", "").startswith(f"{segment_dir}/"):
+            may_have_members = True
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        elif not environment and _was_loading_program(pid):
+            may_have_members = True
+    return may_have_members
+
+
+def _was_loading_program(pid: int) -> bool:
+    """Return whether an environment has just read as empty only because of execve(2), which is slow on shared storage."""
+    found = procfs.stat(pid)
+    return found is not None and (not found.has_program or bool(procfs.environment(pid)))
 
 
 def _remove_lock(note: Path) -> None:

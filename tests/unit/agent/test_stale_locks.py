@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -112,12 +114,40 @@ def test_kernel_lock_and_the_scripts_own_lock_stay(start: Start) -> None:
     assert Path("own").exists()
 
 
-def test_compiler_ends_before_the_lock_is_removed(start: Start) -> None:
-    compiler = "subprocess.Popen(['sleep', '100'], process_group=0).pid"
+def orphaned_compiler(start: Start, environment: str = "None") -> int:
+    compiler = f"subprocess.Popen(['sleep', '100'], process_group=0, env={environment}).pid"
     kill(start(f"{BATON}; open('pid', 'w').write(str({compiler}))"))
+    return int(Path("pid").read_text())
+
+
+def has_ended(pid: int) -> bool:
+    found = procfs.stat(pid)
+    return found is None or found.ending or found.state == "Z"
+
+
+def test_compiler_ends_before_the_lock_is_removed(start: Start) -> None:
+    compiler = orphaned_compiler(start)
     wait_until(sweep, 30)
-    found = procfs.stat(int(Path("pid").read_text()))
-    assert found is None or found.ending or found.state == "Z"
+    assert has_ended(compiler)
+
+
+def test_lock_stays_while_a_compiler_is_being_loaded(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler = orphaned_compiler(start)
+    stat = procfs.stat
+    loading = dataclasses.replace(stat(compiler), has_program=False)
+    with monkeypatch.context() as patches:
+        patches.setattr(procfs, "stat", lambda pid: loading if pid == compiler else stat(pid))
+        patches.setattr(procfs, "environment", lambda pid: {})
+        assert not sweep()
+    wait_until(sweep, 30)
+    assert has_ended(compiler)
+
+
+def test_process_without_an_environment_does_not_keep_the_lock(start: Start) -> None:
+    stranger = orphaned_compiler(start, environment="{}")
+    wait_until(sweep, 30)
+    assert not has_ended(stranger)
+    os.kill(stranger, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
