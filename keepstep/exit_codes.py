@@ -34,3 +34,4 @@ EXIT_RESTART_IN_PLACE = 81  # a survivor cannot replay or abort its collectives,
 EXIT_RANK_READ = 83  # a hot spare exits instead of giving its script a provisional rank variable
 EXIT_SANDBOX_REMOVED = 84  # a cleanup has removed the scratch space of a spare
 EXIT_OUTDATED = 85  # a spare has read another version of a file than the ranks, which a new one will not
+EXIT_GPU_BUSY = 86  # its GPU has not finished its work after an abort, which a long kernel explains too

@@ -17,6 +17,7 @@ KEEPSTEP_EXITS = (
     exit_codes.EXIT_STRANDED,
     exit_codes.EXIT_WARMUP_FAILED,
     exit_codes.EXIT_PEER_LOST,
+    exit_codes.EXIT_GPU_BUSY,
 )
 _PEER_ERROR = re.compile(
     r"gloo.*(Connection (reset|refused)|Broken pipe|Read error|Write error|Socket closed|Timed out)"

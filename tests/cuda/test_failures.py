@@ -89,7 +89,7 @@ def test_device_assert_is_retried_like_an_exception_of_the_script(stub: Lane) ->
 
 
 @pytest.mark.parametrize(
-    ("abort_waits", "message"), [("false", "a kernel is stuck"), ("true", "aborting NCCL took")]
+    ("abort_waits", "message"), [("false", "is still busy"), ("true", "aborting NCCL took")]
 )
 def test_stuck_kernel_is_found_by_the_abort_after_another_failure(
     stub: Lane, abort_waits: str, message: str
@@ -108,6 +108,7 @@ def test_stuck_kernel_is_found_by_the_abort_after_another_failure(
     )
     assert replaced_ranks(job) == [1]
     assert message in job.output + job.worker_log()
+    assert "hardware error" not in job.output
     assert "Exception in thread" not in job.worker_log()  # DDP's futures must not be completed twice
 
 

@@ -63,7 +63,7 @@ def test_shard_whose_mirror_is_lost_is_stashed_after_an_abort(tmp_path: Path) ->
     ("queued", "reason"),
     [
         ("broadcast", "no longer have the checksums"),
-        ("stuck", "a kernel is stuck"),
+        ("stuck", "is still busy"),
         ("launch", "an NCCL launch is blocked"),
     ],
 )

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 
 HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV, errno.ESTALE})
-HARDWARE_TEXT = re.compile(r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL|a kernel is stuck", re.I)
+HARDWARE_TEXT = re.compile(r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL", re.I)
 # How the driver and cuBLAS describe a broken device. Whichever library calls CUDA next adds its own prefix.
 BROKEN_DEVICE_TEXT = re.compile(
     r"uncorrectable (ECC|NVLink)|unspecified launch failure|the launch timed out|hardware stack error"

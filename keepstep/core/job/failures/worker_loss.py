@@ -14,6 +14,7 @@ from keepstep.core.job.restarts_in_place import (
     replacement_warmup_failed,
     reserve_own_slot,
 )
+from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import (
     exited_after_failed_test,
     exited_during_warmup,
@@ -29,6 +30,7 @@ from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.recovery import FailureReport
 from keepstep.exit_codes import (
+    EXIT_GPU_BUSY,
     EXIT_OUTDATED,
     EXIT_PEER_LOST,
     EXIT_RANK_READ,
@@ -74,6 +76,11 @@ def process_lost(
                 f"{state.name(worker.number)} starts again, because something has removed its temporary files"
             )
             reserve_own_slot(state, worker, now_s)
+        elif status == EXIT_GPU_BUSY:
+            # If the GPU has really stopped, a replacement on it would stall too.
+            count_slot_failure(state, worker, now_s, conclusive=True, proven=False)
+            text = "has exited, because its GPU was still busy after NCCL was aborted"
+            member_lost(state, worker, "suspicion", text, now_s, first_evidence_s, kind=text)
         elif (
             status is not None
             and (status >= 0 or -status in _CRASHES)

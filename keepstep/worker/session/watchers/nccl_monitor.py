@@ -1,7 +1,7 @@
 """A thread that watches one generation's communicators for errors, and aborts them under a deadline.
 
 It never enqueues work on the GPU, which blocks if the launch queue is full. An abort frees all devices that only
-waited for a peer, so a device that is still busy afterwards is stuck.
+waited for a peer, so a device that is still busy afterwards is stuck, or in a very long kernel.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.exit_codes import EXIT_GPU_BUSY, EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.session.timeouts import timeout_s
@@ -77,6 +77,6 @@ class Monitor:
             session.terminate(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
         # Without groups of its own, it could only wait for an older fabric whose abort is deferred.
         if fabric.groups and not fabric.drain(limit_s):
-            text = f"a kernel is stuck: {fabric.device} is still busy {limit_s:g} s after NCCL was aborted"
-            fabric.on_device_error(RuntimeError(text))
+            text = f"{fabric.device} is still busy {limit_s:g} s after NCCL was aborted"
+            session.terminate(text, status=EXIT_GPU_BUSY)
         fabric.check_device()

@@ -16,6 +16,7 @@ from keepstep.core.events import (
     SpareChecked,
     StateDescribed,
     UndrainRequested,
+    WorkerExited,
     WorkerIdle,
 )
 from keepstep.core.job.failures.worker_loss import member_lost
@@ -24,6 +25,7 @@ from keepstep.core.job.scheduling.spare_checks import RETEST_S
 from keepstep.core.policy.rules import PROBATION_S, Policy
 from keepstep.core.state.incident import SUSPICION
 from keepstep.core.types import StatePart
+from keepstep.exit_codes import EXIT_GPU_BUSY
 from tests.unit.core.cluster import cluster, gpu_cluster
 from tests.unit.core.harness import of
 from tests.unit.core.job.scheduling.test_exclusions import is_restricted, slurm_says, xid
@@ -307,5 +309,14 @@ def test_slot_of_a_suspected_rank_is_avoided_only_for_a_probation(symptom, layou
         state.incident.evidence[SUSPICION] = {"symptom": symptom}
         state.kill(worker.number, symptom)
         assert settle(job) == expected
+    wait(job, PROBATION_S)
+    assert not has_penalty(job)
+
+
+def test_gpu_that_is_busy_after_an_abort_is_only_suspected():
+    job = gpu_cluster({"s": 8})
+    job.send(WorkerExited(worker=job.generation.ranks[3], status=EXIT_GPU_BUSY))
+    assert [victim.cause for victim in job.machine.state.incident.victims] == ["suspicion"]
+    assert settle(job) == MOVED
     wait(job, PROBATION_S)
     assert not has_penalty(job)
