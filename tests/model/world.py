@@ -24,6 +24,8 @@ class World:
     `checkpoint` is the step at which every worker saves its shard (0 for never). A restart of all ranks starts
     new processes, so it needs no `spares`.
 
+    `flaky` counts the collectives that fail without a cause. To a worker, the controller's `InterruptStep` is one.
+
     If `fine`, every phase of a step is a separate move. Otherwise phases are merged where interrupts are
     masked, since no other process can distinguish them.
     """

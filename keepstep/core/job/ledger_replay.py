@@ -25,6 +25,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
+from keepstep.core.state.suspicions import GivenUpNode
 
 
 def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -> None:
@@ -142,6 +143,10 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.link(node, AgentConnectionState.DISCONNECTED)  # until it joins again
             state.members.apply_labels(node)
             state.resize.node_joined()
+            state.suspicions.given_up.pop(name, None)
+        case "node_given_up":
+            timeout_at_s = float(body["timeout_at_s"]) + clock_shift_s
+            state.suspicions.given_up[str(body["node"])] = GivenUpNode(int(body["incident"]), timeout_at_s)
         case "shrinking":
             state.checkpoints.last = LastSave(
                 exit_code=0, reason=str(body["reason"]), shrinks=True, is_repeat=True

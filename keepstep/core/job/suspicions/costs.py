@@ -82,8 +82,6 @@ def why_not_lossless(state: JobState, suspects: Collection[SuspectKey], now_s: f
 
     They are judged together. One of them may hold the copies of another, and training needs every rank anyway.
     """
-    if awaited_mirror_nodes(state):
-        return "the recovery needs a mirror that is out of reach"
     lost = ranks_of(state, suspects)
     if not lost or state.config.observe:
         return None

@@ -6,6 +6,7 @@ from keepstep.core.detection.rule import Observation
 from keepstep.core.events import AgentJoined
 from keepstep.core.state.incident import REFUTED_NOTE, SUSPICION
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.suspicions import GivenUpNode
 
 
 def record_suspicion(state: JobState, observation: Observation, now_s: float, *, timed_out: bool) -> None:
@@ -25,6 +26,12 @@ def refute_suspicion(state: JobState, incident: int, reason: str) -> None:
     text = f"incident {incident} needed no recovery: {reason}"
     state.persist("note", {"about": REFUTED_NOTE, "incident": incident, "reason": reason, "text": text})
     state.log(text, "warning")
+
+
+def record_given_up(state: JobState, node: str, given_up: GivenUpNode) -> None:
+    """Keep what `refute_if_returned` needs, also for a later controller: the same outage may cause a failover."""
+    state.suspicions.given_up[node] = given_up
+    state.persist("note", {"about": "node_given_up", "node": node, **given_up._asdict()})
 
 
 def refute_if_returned(state: JobState, event: AgentJoined, now_s: float) -> None:

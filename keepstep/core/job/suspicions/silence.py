@@ -20,7 +20,7 @@ from keepstep.core.job.suspicions.costs import (
     script_timeout_s,
     why_not_lossless,
 )
-from keepstep.core.job.suspicions.records import record_suspicion
+from keepstep.core.job.suspicions.records import record_given_up, record_suspicion
 from keepstep.core.job.suspicions.workers import give_up_worker, stopped_suspects
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
@@ -33,6 +33,7 @@ FEW_SUSPECTS = 32
 CHECK_INTERVAL_S = 0.1
 # Nobody continues a worker that `prove` or `doctor` has stopped, and their runs have time limits.
 INJECTED_STOP_S = 60.0
+MIRROR_OUT_OF_REACH = "the recovery needs a mirror that is out of reach"
 
 
 def judge_suspects(state: JobState, now_s: float) -> None:
@@ -60,12 +61,13 @@ def _judge(state: JobState, suspects: Sequence[Suspect], now_s: float) -> list[f
     """Give up the suspects whose time has come, and return the times at which to judge again."""
     suspicions = state.suspicions
     keys = {suspect.key for suspect in suspects}
-    why_costly = why_not_lossless(state, keys, now_s)
+    mirror_nodes = awaited_mirror_nodes(state)
+    why_costly = MIRROR_OUT_OF_REACH if mirror_nodes else why_not_lossless(state, keys, now_s)
     if why_costly:
         suspicions.lossless_since_s = None
     elif suspicions.lossless_since_s is None:
         suspicions.lossless_since_s = now_s
-    needed = {key for key in keys if ranks_of(state, [key])} | awaited_mirror_nodes(state)
+    needed = {key for key in keys if ranks_of(state, [key])} | mirror_nodes
     times = _action_times(state, suspects, needed, now_s)
     follows_failure = state.has_proven_failure()
     certain: dict[SuspectKey, Suspect] = {}
@@ -175,7 +177,7 @@ def _record(state: JobState, suspect: Suspect, time: ActionTime, now_s: float) -
     record_suspicion(state, suspect.observation, now_s, timed_out=time.is_timeout)
     if isinstance(suspect.key, str):
         timeout_at_s = suspect.observation.since_s + script_timeout_s(state)
-        state.suspicions.given_up[suspect.key] = GivenUpNode(state.incident.number, timeout_at_s)
+        record_given_up(state, suspect.key, GivenUpNode(state.incident.number, timeout_at_s))
 
 
 def _report_wait(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keepstep.core.actions import InterruptStep, KillWorker
+from keepstep.core.actions import InterruptStep, KillWorker, Persist
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
@@ -12,6 +12,7 @@ from keepstep.core.events import (
     ScriptTimeoutsChanged,
     Ticked,
 )
+from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.suspicions import Confirmation
 from tests.unit.core.cluster import cluster, place, stay_silent
 from tests.unit.core.harness import of, report_failure
@@ -111,3 +112,15 @@ def test_return_refutes_the_suspicion_if_torchrun_would_have_continued(workers, 
     stay_silent(job, "b", 7)
     job.send(AgentJoined(node="b", slots=1, workers=workers, peer="b:7"), after_s=after_s)
     assert refutations(job) == refuted
+
+
+@pytest.mark.parametrize(("clock_shift_s", "refuted"), [(0.0, [1]), (-2000.0, [])])
+def test_later_controllers_refute_the_suspicion_once(clock_shift_s, refuted):
+    job = with_spare_node()
+    stay_silent(job, "b", 7)
+    for _ in range(2):
+        job.machine = JobMachine.resume(
+            job.machine.state.config, of(Persist, job.past), clock_shift_s=clock_shift_s
+        )
+        job.send(AgentJoined(node="b", slots=1, workers=(1,), peer="b:7"))
+        assert refutations(job) == refuted
