@@ -23,6 +23,7 @@ from keepstep.core.events import (
 from keepstep.core.job.failures.agents import node_lost, slots_available
 from keepstep.core.job.observe_mode import observe_node
 from keepstep.core.job.protection.copies import holds_last_copy
+from keepstep.core.state.incident import SUSPICION
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.nodes import (
@@ -238,10 +239,13 @@ def _proofs(state: JobState, node: NodeState, grace_s: float) -> Iterator[Suspec
         yield proof(
             node.since_s, 0.0, f"its agent has exited, and {', '.join(node.missed_by)} cannot reach it"
         )
+    reason = f"its agent did not reconnect within {config.agent_wait_s:g} s"
     # Workers outlive their agent. If they had died with it, their peers would have seen the connections close.
     if has_failed or node.missed_by or not has_peers or state.phase is not JobPhase.RUNNING:
-        reason = f"its agent did not reconnect within {config.agent_wait_s:g} s"
         yield proof(node.progress_s, config.agent_wait_s, reason)
+    elif state.incident is not None and SUSPICION in state.incident.evidence:
+        # This recovery has closed those connections itself, so no peer can report the deaths.
+        yield proof(max(node.progress_s, state.incident.opened_s), config.agent_wait_s, reason)
 
 
 def _is_blamed(state: JobState, node: NodeState) -> bool:

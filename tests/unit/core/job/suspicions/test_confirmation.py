@@ -124,3 +124,16 @@ def test_later_controllers_refute_the_suspicion_once(clock_shift_s, refuted):
         )
         job.send(AgentJoined(node="b", slots=1, workers=(1,), peer="b:7"))
         assert refutations(job) == refuted
+
+
+@pytest.mark.parametrize("silent_s", [4, 7], ids=["during the interrupts", "during the recovery"])
+def test_crash_of_the_last_copy_is_not_hidden_by_a_suspicion(silent_s):
+    job = cluster(dict.fromkeys("abcd", 1), world_size=3, shards="xxy")
+    stay_silent(job, "b", silent_s)
+    assert of(InterruptStep, job.past)
+    job.send(AgentDisconnected(node="c", reason="reset"))
+    report_failure(job, 0)
+    stay_silent(job, "c", 28, "refused")
+    assert "node c is lost" not in job.log_text()
+    stay_silent(job, "c", 4, "refused")
+    assert "node c is lost" in job.log_text()
