@@ -81,9 +81,17 @@ class Site:
         """Add spare nodes for those that have left. Call only while a controller answers."""
         self.live = {name: node for name, node in self.live.items() if node.agent.exit_code is None}
         if (address := self.controller_dir().address()) is not None:
+            if address.url != self.job.url:
+                self._remove_nodes_that_never_joined()
             self.job.url = address.url
             for _ in range(self._plan.ranks + SPARES - len(self.live)):
                 self._add_node(spare=True)
+
+    def _remove_nodes_that_never_joined(self) -> None:
+        """They know only the previous controller's address, and would wait for it until their join timeout."""
+        for node in list(self.live.values()):
+            if "joined job" not in node.agent.output:
+                self._power_off(node)
 
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self.job.nodes)}"
