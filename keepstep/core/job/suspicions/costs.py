@@ -77,11 +77,18 @@ def is_any_rank_waiting(state: JobState, silent_ranks: Collection[int]) -> bool:
     return len(silent_ranks) + finished < len(ranks)
 
 
-def why_not_lossless(state: JobState, suspects: Collection[SuspectKey], now_s: float) -> str | None:
+def why_not_lossless(
+    state: JobState, suspects: Collection[SuspectKey], awaited_mirrors: Collection[str], now_s: float
+) -> str | None:
     """Return why the job cannot go on at once from its last step without all of these suspects, or None.
 
     They are judged together. One of them may hold the copies of another, and training needs every rank anyway.
+
+    Args:
+        awaited_mirrors: The result of `awaited_mirror_nodes`.
     """
+    if awaited_mirrors:
+        return "the recovery needs a mirror that is out of reach"
     lost = ranks_of(state, suspects)
     if not lost or state.config.observe:
         return None

@@ -33,7 +33,6 @@ FEW_SUSPECTS = 32
 CHECK_INTERVAL_S = 0.1
 # Nobody continues a worker that `prove` or `doctor` has stopped, and their runs have time limits.
 INJECTED_STOP_S = 60.0
-MIRROR_OUT_OF_REACH = "the recovery needs a mirror that is out of reach"
 
 
 def judge_suspects(state: JobState, now_s: float) -> None:
@@ -62,7 +61,7 @@ def _judge(state: JobState, suspects: Sequence[Suspect], now_s: float) -> list[f
     suspicions = state.suspicions
     keys = {suspect.key for suspect in suspects}
     mirror_nodes = awaited_mirror_nodes(state)
-    why_costly = MIRROR_OUT_OF_REACH if mirror_nodes else why_not_lossless(state, keys, now_s)
+    why_costly = why_not_lossless(state, keys, mirror_nodes, now_s)
     if why_costly:
         suspicions.lossless_since_s = None
     elif suspicions.lossless_since_s is None:
