@@ -117,6 +117,7 @@ class Counters:
         host_copy_bytes: Their total size.
         kernels: Operators and copies within a device, on any thread.
         nccl_operations: Collectives, sends and receives.
+        captured: Kernels, copies, NCCL launches and events that went into a CUDA graph.
         device_bytes: Net growth of device memory.
         pinned_bytes: Net growth of pinned host memory.
     """
@@ -127,6 +128,7 @@ class Counters:
     host_copy_bytes: int = 0
     kernels: int = 0
     nccl_operations: int = 0
+    captured: int = 0
     device_bytes: int = 0
     pinned_bytes: int = 0
 

@@ -94,6 +94,11 @@ CUresult unsupported_driver_call() { return CUDA_ERROR_NOT_SUPPORTED; }
 
 cudaError_t fail(cudaError_t error) { return last_error = error; }
 
+cudaError_t unsupported(const char* feature) {
+  fprintf(stderr, "CUDA stub: %s is not implemented\n", feature);
+  return fail(cudaErrorNotSupported);
+}
+
 int64_t memory_bytes() {
   const char* value = getenv("CUDA_STUB_MEMORY_BYTES");
   return value ? atoll(value) : int64_t{80} << 30;
@@ -120,10 +125,7 @@ using namespace stub;
 extern "C" {
 
 // Called for every runtime function that the stub does not define; see build.py.
-int stub_unsupported_cuda(const char* name) {
-  fprintf(stderr, "CUDA stub: %s is not implemented\n", name);
-  return fail(cudaErrorNotSupported);
-}
+int stub_unsupported_cuda(const char* name) { return unsupported(name); }
 
 // The first call of every <<<...>>> launch. Reached only by kernels that operators.py has not replaced.
 unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, cudaStream_t) {

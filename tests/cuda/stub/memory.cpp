@@ -69,9 +69,10 @@ void* map(size_t bytes, int protection, int sharing) {
   return mmap(nullptr, bytes, protection, sharing | MAP_ANONYMOUS, -1, 0);
 }
 
-cudaError_t release(cudaMemoryType type, void* pointer) {
+cudaError_t release(cudaMemoryType type, void* pointer, const char* call) {
   if (!pointer) return use_context();
-  TRY(cudaDeviceSynchronize());
+  TRY(check_unsafe_call(call));
+  TRY(wait_for_device());
   Allocation allocation = find(pointer);
   TRY(untrack(type, pointer));
   munmap(allocation.address, allocation.bytes);
@@ -101,6 +102,7 @@ char* stub_host_address(const void* pointer) {
 
 cudaError_t cudaMalloc(void** pointer, size_t bytes) {
   TRY(use_context());
+  TRY(check_unsafe_call(__func__));
   if (int64_t(bytes) > free_bytes()) return fail(cudaErrorMemoryAllocation);
   *pointer = map(bytes, PROT_NONE, MAP_PRIVATE);
   return track(cudaMemoryTypeDevice, *pointer, map(bytes, PROT_READ | PROT_WRITE, MAP_SHARED), bytes);
@@ -108,22 +110,25 @@ cudaError_t cudaMalloc(void** pointer, size_t bytes) {
 
 cudaError_t cudaHostAlloc(void** pointer, size_t bytes, unsigned) {
   TRY(use_context());
+  TRY(check_unsafe_call(__func__));
   *pointer = map(bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_POPULATE);
   return track(cudaMemoryTypeHost, *pointer, *pointer, bytes);
 }
 
 cudaError_t cudaHostRegister(void* pointer, size_t bytes, unsigned) {
   TRY(use_context());
+  TRY(check_unsafe_call(__func__));
   if (overlaps_allocation(pointer, bytes)) return fail(cudaErrorHostMemoryAlreadyRegistered);
   return track(cudaMemoryTypeHost, pointer, pointer, bytes);
 }
 
-cudaError_t cudaFree(void* pointer) { return release(cudaMemoryTypeDevice, pointer); }
-cudaError_t cudaFreeHost(void* pointer) { return release(cudaMemoryTypeHost, pointer); }
+cudaError_t cudaFree(void* pointer) { return release(cudaMemoryTypeDevice, pointer, __func__); }
+cudaError_t cudaFreeHost(void* pointer) { return release(cudaMemoryTypeHost, pointer, __func__); }
 
 // Any queued work could still use the pages, so assume that this waits for the device, like cudaFreeHost.
 cudaError_t cudaHostUnregister(void* pointer) {
-  TRY(cudaDeviceSynchronize());
+  TRY(check_unsafe_call(__func__));
+  TRY(wait_for_device());
   return untrack(cudaMemoryTypeHost, pointer);
 }
 
@@ -136,9 +141,10 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 }
 
 // A copy is asynchronous only if no pageable memory is involved.
-cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind, cudaStream_t stream) {
+cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind kind, cudaStream_t stream) {
   TRY(use_context());
   if (exceeds_allocation(target, bytes) || exceeds_allocation(source, bytes)) return fail(cudaErrorInvalidValue);
+  if (auto result = capture_node(stream, std::bind_front(cudaMemcpyAsync, target, source, bytes, kind))) return *result;
   cudaMemoryType to = find(target).type, from = find(source).type;
   if (from == cudaMemoryTypeDevice && to != cudaMemoryTypeDevice) {
     stub_host_copies++;
@@ -151,6 +157,7 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cuda
 
 cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t stream) {
   TRY(use_context());
+  if (auto result = capture_node(stream, std::bind_front(cudaMemsetAsync, target, value, bytes))) return *result;
   enqueue(stream, 0, [=] { memset(stub_host_address(target), value, bytes); });
   return cudaSuccess;
 }

@@ -1,19 +1,22 @@
 """Replace PyTorch's CUDA kernels by its CPU kernels, which compute in the stub's device memory.
 
 Allocation, `.item()` and copies between host and device keep their native implementations, so they reach the stub
-with the same runtime calls that a GPU would get.
+with the same runtime calls that a GPU would get. A kernel that is captured in a CUDA graph becomes a callback.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import dataclasses
 import threading
+import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from tests.cuda.stub.control import library
 
@@ -36,6 +39,7 @@ def install() -> None:
     """Override the CUDA kernels. Does not initialize CUDA."""
     library.stub_host_address.restype = ctypes.c_void_p
     library.stub_host_address.argtypes = library.stub_begin_kernel.argtypes = [ctypes.c_void_p]
+    library.stub_is_capturing.argtypes = [ctypes.c_void_p]
     kernels = {"aten::copy_": _copy, "aten::_foreach_copy_": _foreach_copy}
     for qualified in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"):
         namespace, _, rest = qualified.partition("::")
@@ -53,18 +57,63 @@ def install() -> None:
     torch.backends.cuda.enable_cudnn_sdp(False)
 
 
+@dataclasses.dataclass(slots=True)
+class _Pointer:
+    """What a kernel knows of a CUDA tensor. It keeps no memory allocated, and has no version counter."""
+
+    address: int
+    size_bytes: int
+    dtype: torch.dtype
+    offset: int
+    shape: torch.Size
+    strides: tuple[int, ...]
+
+    @classmethod
+    def of(cls, tensor: torch.Tensor) -> _Pointer:
+        storage = tensor.untyped_storage()
+        geometry = (tensor.storage_offset(), tensor.shape, tensor.stride())
+        return cls(storage.data_ptr(), storage.nbytes(), tensor.dtype, *geometry)
+
+    def view(self) -> torch.Tensor:
+        if not self.shape.numel():
+            return torch.empty(self.shape, dtype=self.dtype)
+        address = library.stub_host_address(self.address)
+        if address is None:
+            raise RuntimeError("CUDA stub: a kernel accessed a tensor whose storage was freed")
+        alias = torch._C._construct_storage_from_data_pointer(address, CPU, self.size_bytes)
+        return torch.empty(0, dtype=self.dtype).set_(alias, self.offset, self.shape, self.strides)
+
+
 def _host_view(tensor: torch.Tensor) -> torch.Tensor:
     """A CPU tensor that shares the memory of a CUDA tensor."""
-    if not tensor.numel():
-        return torch.empty(tensor.shape, dtype=tensor.dtype)
-    storage = tensor.untyped_storage()
-    address = library.stub_host_address(storage.data_ptr())
-    if address is None:
-        raise RuntimeError("CUDA stub: a kernel accessed a tensor whose storage was freed")
-    alias = torch._C._construct_storage_from_data_pointer(address, CPU, storage.nbytes())
-    return torch.empty(0, dtype=tensor.dtype).set_(
-        alias, tensor.storage_offset(), tensor.shape, tensor.stride()
+    return _Pointer.of(tensor).view()
+
+
+def _is_capturing(index: int) -> bool:
+    return bool(library.stub_is_capturing(torch._C._cuda_getCurrentRawStream(index)))
+
+
+def _capture_kernel(index: int, compute: Callable[..., object], *arguments: Any) -> None:
+    """Make each replay call `compute` with host views of what is at the addresses of the tensors by then."""
+    frozen = tree_map_only(
+        torch.Tensor, lambda tensor: _Pointer.of(tensor) if tensor.is_cuda else tensor.clone(), arguments
     )
+
+    @ctypes.CFUNCTYPE(ctypes.c_bool)
+    def kernel() -> bool:
+        try:
+            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch.no_grad():
+                compute(*tree_map_only(_Pointer, _Pointer.view, frozen))
+        except Exception:
+            traceback.print_exc()
+            return False
+        return True
+
+    # No variable may refer to it, because snapshots cannot see a real graph's contents either.
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(kernel))
+    with torch.cuda.device(index):
+        stream = ctypes.c_void_p(torch._C._cuda_getCurrentRawStream(index))
+        torch.cuda.check_error(library.stub_capture_kernel(stream, kernel) and library.cudaGetLastError())
 
 
 def _begin_kernel(index: int) -> None:
@@ -90,6 +139,9 @@ def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False
             return _native_copy.call_boxed(
                 torch.DispatchKeySet(torch.DispatchKey.CUDA), target, source, non_blocking
             )
+        if _is_capturing(target.device.index):
+            _capture_kernel(target.device.index, torch._C.TensorBase.copy_, target, source)
+            return target
         for index in {target.device.index, source.device.index}:
             _begin_kernel(index)
         _host_view(target).copy_(_host_view(source))
@@ -110,7 +162,7 @@ class _Launch:
         self._name = name
         self._views: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}  # (view, original), by the view's id
         self._devices: set[torch.device] = set()
-        self._generator: torch.Generator | None = None
+        self.generator: torch.Generator | None = None
 
     def to_host(self, value: Any) -> Any:
         if isinstance(value, list | tuple):
@@ -127,7 +179,7 @@ class _Launch:
         if isinstance(value, torch.Generator):
             if value.device.type != "cuda":
                 raise RuntimeError(f"{self._name}: expected a CUDA generator, got {value.device}")
-            self._generator = value
+            self.generator = value
             return None
         return value
 
@@ -137,9 +189,9 @@ class _Launch:
             raise RuntimeError(f"{self._name}: expected all tensors on the same device, got {self._devices}")
         return next(iter(self._devices))
 
-    def to_device(self, value: Any) -> Any:
+    def to_device(self, value: Any, *, with_values: bool = True) -> Any:
         if isinstance(value, list | tuple):
-            return type(value)(self.to_device(item) for item in value)
+            return type(value)(self.to_device(item, with_values=with_values) for item in value)
         if not isinstance(value, torch.Tensor):
             return value
         if id(value) in self._views:
@@ -149,21 +201,62 @@ class _Launch:
             result.resize_(value.shape)  # an `out=` argument
         else:
             result = torch.empty_like(value, device=self.device)
-        _host_view(result).copy_(value)
+        if with_values:
+            _host_view(result).copy_(value)
         return result
 
-    @contextlib.contextmanager
-    def seeded(self) -> Iterator[None]:
-        """Make random numbers depend on the CUDA generator's state alone, and advance it."""
-        generator = self._generator or torch.cuda.default_generators[self.device.index]
-        with _generator_lock:
-            saved, offset = torch.get_rng_state(), generator.get_offset()
-            torch.default_generator.manual_seed(hash((generator.initial_seed(), offset)) % 2**32)
-            generator.set_offset(offset + PHILOX_INCREMENT)
+    def capture(self, op: Any, args: Any, kwargs: Any, *, is_random: bool, has_results: bool) -> Any:
+        """Add the call to the current stream's graph, and return its results, which only a replay computes."""
+        results = self._allocate_results(op, args, kwargs) if has_results else None
+        index = self.device.index
+        generator = self.generator
+
+        def compute(args: Any, kwargs: Any, outputs: Any) -> None:
+            with _seeded(generator, index) if is_random else contextlib.nullcontext():
+                values = op(*args, **kwargs)
+            for output, value in zip(tree_leaves(outputs), tree_leaves(values), strict=True):
+                if isinstance(output, torch.Tensor):
+                    output.copy_(value)
+
+        on_device = tree_map_only(torch.Tensor, lambda view: self._views[id(view)][1], (args, kwargs))
+        _capture_kernel(index, compute, *on_device, results)
+        return results
+
+    def _allocate_results(self, op: Any, args: Any, kwargs: Any) -> Any:
+        """Find the shapes by computing on constants. A capture has no valid inputs, and must write nothing."""
+        constants = []
+        for view, original in self._views.values():
+            if original.is_cuda:
+                view.set_(torch.zeros_like(view))
+                constants.append(view)
+        with _keeping_host_generator():
             try:
-                yield
-            finally:
-                torch.set_rng_state(saved)
+                results = op(*args, **kwargs)
+            except RuntimeError:  # zeros are valid indices, but not divisors or probabilities
+                torch._foreach_add_(constants, 1)
+                results = op(*args, **kwargs)
+        return self.to_device(results, with_values=False)
+
+
+@contextlib.contextmanager
+def _keeping_host_generator() -> Iterator[None]:
+    with _generator_lock:
+        saved = torch.get_rng_state()
+        try:
+            yield
+        finally:
+            torch.set_rng_state(saved)
+
+
+@contextlib.contextmanager
+def _seeded(generator: torch.Generator | None, index: int) -> Iterator[None]:
+    """Make random numbers depend on the CUDA generator's state alone, and advance it."""
+    generator = generator or torch.cuda.default_generators[index]
+    with _keeping_host_generator():
+        offset = generator.get_offset()
+        torch.default_generator.manual_seed(hash((generator.initial_seed(), offset)) % 2**32)
+        generator.set_offset(offset + PHILOX_INCREMENT)
+        yield
 
 
 def _kernel(name: str, op: Any) -> Callable[..., Any]:
@@ -191,11 +284,20 @@ def _kernel(name: str, op: Any) -> Callable[..., Any]:
             host_kwargs = {key: launch.to_host(value) for key, value in kwargs.items()}
             if reads_back(args):
                 torch.empty(1, device=launch.device).item()
-            _begin_kernel(launch.device.index)
-            with launch.seeded() if random else contextlib.nullcontext():
-                result = overload_for(args)(*host_args, **host_kwargs)
+            index = launch.device.index
+            overload = overload_for(args)
+            if _is_capturing(index):
+                has_results = bool(op._schema.returns)
+                result = launch.capture(
+                    overload, host_args, host_kwargs, is_random=random, has_results=has_results
+                )
+            else:
+                _begin_kernel(index)
+                with _seeded(launch.generator, index) if random else contextlib.nullcontext():
+                    result = overload(*host_args, **host_kwargs)
+                result = launch.to_device(result)
             if name.startswith("_foreach_") and name.endswith("_"):
                 torch.autograd.graph.increment_version(args[0])  # the native kernels do this themselves
-            return launch.to_device(result)
+            return result
 
     return run

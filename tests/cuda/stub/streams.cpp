@@ -185,6 +185,16 @@ cudaError_t block_host(const Tasks& tasks) {
   return wait_for(tasks);
 }
 
+cudaError_t wait_for_device() {
+  Tasks tasks;
+  {
+    std::lock_guard lock(mutex);
+    for (auto stream : streams)
+      if (stream->device == current_device()) merge(tasks, stream->tasks);
+  }
+  return synchronize(tasks);
+}
+
 }  // namespace stub
 
 using namespace stub;
@@ -237,11 +247,22 @@ cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
   return cudaSuccess;
 }
 
-cudaError_t cudaStreamQuery(cudaStream_t stream) { return query(stream, pending(stream)); }
-cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return synchronize(pending(stream)); }
+cudaError_t cudaStreamQuery(cudaStream_t stream) {
+  TRY(check_not_captured(stream, __func__));
+  TRY(check_unsafe_call(__func__));
+  return query(stream, pending(stream));
+}
 
-cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  TRY(check_not_captured(stream, __func__));
+  TRY(check_unsafe_call(__func__));
+  return synchronize(pending(stream));
+}
+
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) {
   TRY(use_context());
+  if (flags == cudaEventWaitExternal) return unsupported("an external event");
+  if (auto result = capture_wait(stream, event, snapshot(event).recorded_s > 0)) return *result;
   Tasks awaited = snapshot(event).tasks;
   enter_hardware_queue(stream, awaited);
   append(stream, awaited);
@@ -249,13 +270,8 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaDeviceSynchronize() {
-  Tasks tasks;
-  {
-    std::lock_guard lock(mutex);
-    for (auto stream : streams)
-      if (stream->device == current_device()) merge(tasks, stream->tasks);
-  }
-  return synchronize(tasks);
+  TRY(check_device_not_captured(__func__));
+  return wait_for_device();
 }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
@@ -265,11 +281,13 @@ cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
 }
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  forget_event(event);
   delete event;
   return cudaSuccess;
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  if (auto result = capture_record(event, stream)) return *result;
   TRY(take_queue_entry(stream));
   Tasks tasks = pending(stream);
   std::lock_guard lock(mutex);
@@ -277,36 +295,29 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   return cudaSuccess;
 }
 
-cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
-  return cudaEventRecord(event, stream);
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned flags) {
+  return flags == cudaEventRecordExternal ? unsupported("an external event") : cudaEventRecord(event, stream);
 }
 
-cudaError_t cudaEventQuery(cudaEvent_t event) { return query(event, snapshot(event).tasks); }
-cudaError_t cudaEventSynchronize(cudaEvent_t event) { return synchronize(snapshot(event).tasks); }
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  TRY(check_not_captured(event, __func__));
+  TRY(check_unsafe_call(__func__));
+  return query(event, snapshot(event).tasks);
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  TRY(check_not_captured(event, __func__));
+  TRY(check_unsafe_call(__func__));
+  return synchronize(snapshot(event).tasks);
+}
 
 cudaError_t cudaEventElapsedTime(float* elapsed_ms, cudaEvent_t start, cudaEvent_t end) {
   TRY(use_context());
+  for (auto event : {start, end}) TRY(check_not_captured(event, __func__));
   CUevent_st first = snapshot(start), last = snapshot(end);
   if (!all_done(first.tasks) || !all_done(last.tasks)) return cudaErrorNotReady;
   *elapsed_ms = 1e3 * (reached_s(last) - reached_s(first));
   return cudaSuccess;
 }
-
-// Graph capture is not implemented, so no stream is ever capturing.
-
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
-  *status = cudaStreamCaptureStatusNone;
-  return cudaSuccess;
-}
-
-#if CUDART_VERSION < 13000  // there the name stands for an older signature, which only a capture uses
-#undef cudaStreamGetCaptureInfo
-#endif
-cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status, unsigned long long*,
-                                     cudaGraph_t*, const cudaGraphNode_t**, const cudaGraphEdgeData**, size_t*) {
-  return cudaStreamIsCapturing(stream, status);
-}
-
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
 
 }  // extern "C"

@@ -8,6 +8,7 @@
 #include <atomic>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <vector>
 
 // Switches and counters. control.py documents them and accesses them by name.
@@ -15,12 +16,15 @@ using Variable = std::atomic<int64_t>;
 extern "C" {
 extern Variable stub_collective_ms, stub_copy_ms, stub_spin, stub_abort_waits, stub_launch_blocks;
 extern Variable stub_cuda_error, stub_collective_cuda_error, stub_lose_operation;
-extern Variable stub_failing_kernel, stub_nccl_bytes;
+extern Variable stub_failing_kernel, stub_nccl_bytes, stub_captured;
 extern Variable stub_host_waits, stub_synchronizations, stub_host_copies, stub_host_copy_bytes;
 extern Variable stub_kernels, stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
 
 // The address at which the stub can access device memory. Host pointers are returned unchanged.
 char* stub_host_address(const void* pointer);
+
+cudaError_t stub_begin_kernel(cudaStream_t stream);
+int stub_is_capturing(cudaStream_t stream);
 }
 
 // Returns from the calling function if `call` fails.
@@ -47,6 +51,7 @@ void poll_until(Condition condition) {
 cudaError_t fail(cudaError_t error);  // records the error for cudaGetLastError
 cudaError_t use_context();            // creates the current device's context and reports persistent errors
 cudaError_t persistent_error();
+cudaError_t unsupported(const char* feature);
 int64_t memory_bytes();  // of each GPU
 int64_t free_bytes();
 bool has_one_queue();
@@ -69,5 +74,21 @@ Tasks hardware_queue();             // the same for an idle stream of the curren
 std::shared_ptr<Task> start_after(const Tasks& dependencies, std::function<void()> body);
 void append(cudaStream_t stream, const Tasks& tasks);
 cudaError_t block_host(const Tasks& tasks);
+cudaError_t wait_for_device();
+
+// graphs.cpp
+using Node = std::function<cudaError_t(cudaStream_t)>;  // launches captured work on the stream of a replay
+using Captured = std::optional<cudaError_t>;            // the result of a call, or empty if no capture is involved
+
+Captured capture_node(cudaStream_t stream, Node node);
+Captured capture_record(cudaEvent_t event, cudaStream_t stream);
+Captured capture_wait(cudaStream_t stream, cudaEvent_t event, bool was_recorded);
+void forget_event(cudaEvent_t event);
+
+// If a capture forbids the call, these invalidate it and return an error. Only the first depends on capture modes.
+cudaError_t check_unsafe_call(const char* call);
+cudaError_t check_device_not_captured(const char* call);
+cudaError_t check_not_captured(cudaStream_t stream, const char* call);
+cudaError_t check_not_captured(cudaEvent_t event, const char* call);
 
 }  // namespace stub

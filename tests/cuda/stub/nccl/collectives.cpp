@@ -122,13 +122,13 @@ ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t
   if (!comm || (pattern.reduce && !element.reduce)) return ncclInvalidArgument;
   if (!count) return check_ready(comm);  // NCCL discards it, so it neither connects nor waits for anybody
   TRY(begin_operation(comm));
-  std::string tag = next_tag(pattern, type, comm);
+  auto new_tag = [=] { return next_tag(pattern, type, comm); };
   size_t bytes = count * element.bytes;
   char *source = stub_host_address(input), *target = stub_host_address(output);
   Factor factor = factor_of(pattern.op);
   auto sends = [=](int from, int to) { return includes(pattern.sender, from) && includes(pattern.receiver, to); };
   // An aborted kernel skips its copies, but still lets its peers advance, as if all senders had delivered.
-  auto spoil = [=] {
+  auto spoil = [=](const std::string& tag) {
     std::string garbage(bytes, kGarbage);
     if (includes(pattern.receiver, comm->rank) && pattern.sender != comm->rank)
       memset(target, kGarbage, bytes * (pattern.gather ? comm->size : 1));
@@ -136,7 +136,7 @@ ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t
       for (int to = 0; to < comm->size; to++)
         if (sends(from, to) && to != comm->rank && to != from) comm->post_as(from, tag, to, garbage.data(), bytes);
   };
-  auto body = [=] {
+  auto body = [=](const std::string& tag) {
     for (int peer = 0; peer < comm->size; peer++) {
       if (!sends(comm->rank, peer)) continue;
       const char* block = source + (pattern.scatter ? peer * bytes : 0);
@@ -156,7 +156,7 @@ ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t
     for (int peer = 0; peer < comm->size; peer++)
       if (!sends(peer, comm->rank)) comm->await_delivery(tag, peer);
   };
-  return launch({comm, stream, connections(pattern, bytes, comm), body, spoil});
+  return launch({comm, stream, connections(pattern, bytes, comm), new_tag, body, spoil});
 }
 
 }  // namespace
@@ -225,25 +225,25 @@ ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root
 ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
                       cudaStream_t stream) {
   TRY(begin_operation(comm));
-  std::string tag = "send" + std::to_string(comm->sends[peer]++);
+  auto new_tag = [=] { return "send" + std::to_string(comm->sends[peer]++); };
   size_t bytes = count * describe(type).bytes;
-  auto body = [=] {
+  auto body = [=](const std::string& tag) {
     comm->post(tag, peer, stub_host_address(input), bytes);
     comm->await_delivery(tag, peer);
   };
-  auto spoil = [=] { comm->post(tag, peer, std::string(bytes, kGarbage).data(), bytes); };
-  return launch({comm, stream, {for_sends(peer, comm->rank)}, body, spoil});
+  auto spoil = [=](const std::string& tag) { comm->post(tag, peer, std::string(bytes, kGarbage).data(), bytes); };
+  return launch({comm, stream, {for_sends(peer, comm->rank)}, new_tag, body, spoil});
 }
 
 ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
                       cudaStream_t stream) {
   TRY(begin_operation(comm));
-  std::string tag = "send" + std::to_string(comm->receives[peer]++);
+  auto new_tag = [=] { return "send" + std::to_string(comm->receives[peer]++); };
   size_t bytes = count * describe(type).bytes;
   char* target = stub_host_address(output);
-  auto body = [=] { comm->receive_into(tag, peer, target, bytes); };
-  auto spoil = [=] { memset(target, kGarbage, bytes); };
-  return launch({comm, stream, {for_sends(peer, peer)}, body, spoil});
+  auto body = [=](const std::string& tag) { comm->receive_into(tag, peer, target, bytes); };
+  auto spoil = [=](const std::string&) { memset(target, kGarbage, bytes); };
+  return launch({comm, stream, {for_sends(peer, peer)}, new_tag, body, spoil});
 }
 
 }  // extern "C"

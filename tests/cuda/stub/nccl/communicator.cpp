@@ -59,14 +59,14 @@ ncclResult_t start_job(const std::set<ncclComm_t>& members, std::function<ncclRe
   return ncclInProgress;
 }
 
-void execute(const Operation& operation, int64_t latency_ms) try {
+void execute(const Operation& operation, const std::string& tag, int64_t latency_ms) try {
   auto due = std::chrono::steady_clock::now() + std::chrono::milliseconds(latency_ms);
   bool is_lost = stub_lose_operation.exchange(0);
   operation.comm->await([&] { return !is_lost && std::chrono::steady_clock::now() >= due; });
   if (stub_collective_cuda_error) stub_cuda_error = stub_collective_cuda_error.load();
-  else operation.body();
+  else operation.body(tag);
 } catch (Aborted) {
-  if (!stub_cuda_error) operation.spoil();
+  if (!stub_cuda_error) operation.spoil(tag);
 }
 
 // The operations of a group progress concurrently, after earlier work on any of their streams or communicators.
@@ -81,15 +81,33 @@ void enqueue(const std::vector<Operation>& group) {
     append(group[0].stream, earlier);
     earlier = submit(group[0].stream);
   }
+  int64_t latency_ms = stub_collective_ms;
   for (auto& operation : group)
-    started.push_back(start_after(earlier, std::bind(execute, operation, stub_collective_ms.load())));
+    started.push_back(start_after(earlier, std::bind(execute, operation, operation.next_tag(), latency_ms)));
   for (auto& operation : group) {
     append(operation.stream, started);
     merge(operation.comm->tasks, started);
   }
 }
 
+// A captured group is one node, which refers to its communicators until the graph is destroyed.
+ncclResult_t capture(std::vector<Operation> group) {
+  for (auto& operation : group) operation.comm->captured_operations++;
+  std::shared_ptr<void> references(nullptr, [group](void*) {
+    for (auto& operation : group) operation.comm->captured_operations--;
+  });
+  auto node = [group, references](cudaStream_t stream) mutable {
+    for (auto& operation : group) operation.stream = stream;
+    stub_nccl_operations += group.size();
+    enqueue(group);
+    return cudaSuccess;
+  };
+  return capture_node(group[0].stream, node) == cudaSuccess ? ncclSuccess : ncclUnhandledCudaError;
+}
+
+// Like NCCL's commDestroySync, waits until no graph and no stream has an operation of the communicator.
 void drain(ncclComm_t comm) {
+  poll_until([&] { return !comm->captured_operations; });
   poll_until([&] {
     std::lock_guard lock(mutex);
     return all_done(comm->tasks) || stub_cuda_error;
@@ -99,6 +117,8 @@ void drain(ncclComm_t comm) {
 ncclResult_t connect_and_enqueue(const std::vector<Operation>& operations) {
   TRY(connect(operations));
   poll_until([&] { return !stub_launch_blocks || operations[0].comm->aborted; });
+  auto captured = std::ranges::count_if(operations, stub_is_capturing, &Operation::stream);
+  if (captured) return captured == std::ssize(operations) ? capture(operations) : ncclInvalidUsage;
   enqueue(operations);
   return ncclSuccess;
 }
@@ -185,7 +205,7 @@ ncclResult_t stub::begin_operation(ncclComm_t comm) {
 }
 
 ncclResult_t stub::launch(Operation operation) {
-  stub_nccl_operations++;
+  stub_nccl_operations += !stub_is_capturing(operation.stream);
   group.operations.push_back(std::move(operation));
   return group_depth ? ncclSuccess : launch_group();
 }

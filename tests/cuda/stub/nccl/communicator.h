@@ -29,6 +29,7 @@ struct ncclComm {
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> aborted{false};  // or revoked
   stub::Tasks tasks;
+  std::atomic<int> captured_operations{0};  // in graphs that still exist
 
   // connections.cpp
   bool connects_at_run_time = true;
@@ -83,8 +84,9 @@ struct Operation {
   ncclComm_t comm;
   cudaStream_t stream;
   std::vector<Connection> connections;
-  std::function<void()> body;
-  std::function<void()> spoil;  // runs instead of the rest of `body` after an abort
+  std::function<std::string()> next_tag;  // called for each run, since a graph repeats the operation
+  std::function<void(const std::string& tag)> body;
+  std::function<void(const std::string& tag)> spoil;  // runs instead of the rest of `body` after an abort
 };
 
 ncclResult_t begin_operation(ncclComm_t comm);  // if this succeeds, `launch` must follow
