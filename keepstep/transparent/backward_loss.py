@@ -1,4 +1,4 @@
-"""Records the scalars on which an unmodified script calls `backward()`, for the chart of its loss.
+"""Records the scalars on which an unmodified script calls `backward()`, for the chart of its loss, and counts the calls.
 
 A scalar is copied at once, so that no graph stays alive and the script may change it afterwards. Nothing here is
 part of a snapshot, and nothing waits for a GPU. A value that cannot be read for free is left out of the chart.
@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
+import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,6 +20,8 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.process.uncompiled import never_compile
+
+PASSES_UNTIL_REPORT = 300  # few scripts accumulate more than 256 batches in a step
 
 
 class BackwardLoss:
@@ -73,7 +78,31 @@ def _is_readable_scalar(root: Tensor) -> bool:
     )
 
 
+class PassCounter:
+    """Counts the calls of `backward()` and `autograd.grad()` before the first commit point, on any thread."""
+
+    def __init__(self) -> None:
+        self._report: Callable[[int], object] | None = None
+        self._passes = itertools.count(1)
+        self._pid = 0
+
+    def start(self, report: Callable[[int], object]) -> None:
+        """Call `report` once with the count, if that reaches `PASSES_UNTIL_REPORT` before `stop`."""
+        self._report = report
+        self._pid = os.getpid()
+
+    def stop(self) -> None:
+        self._report = None
+
+    def count(self) -> None:
+        report = self._report
+        # A forked child must not write to the rank's connection.
+        if report is not None and next(self._passes) == PASSES_UNTIL_REPORT and os.getpid() == self._pid:
+            report(PASSES_UNTIL_REPORT)
+
+
 recorder = BackwardLoss()
+passes = PassCounter()
 
 
 def install() -> None:
@@ -92,11 +121,12 @@ def install() -> None:
         if (
             not torch.compiler.is_dynamo_compiling()
             and recorder.is_recording
-            and sys._getframe(1).f_code.co_name == "backward"  # `torch.autograd.grad` calls it too
             and torch._C._current_graph_task_id() < 0  # activation checkpointing nests passes
         ):
-            for root in outputs:
-                recorder.add(root)
+            passes.count()
+            if sys._getframe(1).f_code.co_name == "backward":  # `torch.autograd.grad` calls it too
+                for root in outputs:
+                    recorder.add(root)
         return gradients
 
     never_compile(make_grads)

@@ -10,11 +10,11 @@ import torch
 from torch.optim import Optimizer
 
 from keepstep.core.checkpoints.types import CHANGES_FLAG
-from keepstep.core.events import CensusTaken, LimitsNoticed, WorkerIdle
+from keepstep.core.events import BackwardPassesCounted, CensusTaken, LimitsNoticed, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import notices, sandbox, unprotected
+from keepstep.transparent import backward_loss, notices, sandbox, unprotected
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.changes.report import RateReport
@@ -94,6 +94,7 @@ class TransparentWorker:
             start_fresh(session, generation)
             if stored is None:
                 self._connect(generation)
+                backward_loss.passes.start(self._report_passes)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
         mirror, migration = TransparentMirror(session, tensors), TransparentMigrationSource(session)
         recovery = RecoveryThread(
@@ -184,6 +185,9 @@ class TransparentWorker:
             )
         )
 
+    def _report_passes(self, passes: int) -> None:
+        self._session.link.send(BackwardPassesCounted(worker=self._session.worker, passes=passes))
+
     def _report_notices(self) -> None:
         if unsent := notices.take_unsent():
             # The agent resends only the newest event, so each has the earlier notices too.
@@ -220,6 +224,7 @@ class TransparentWorker:
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
+        backward_loss.passes.stop()
         self._report_notices()
         if not self._session.checks.disabled:
             self._saver.inspect(point)

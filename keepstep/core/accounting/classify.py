@@ -120,8 +120,8 @@ class FailureRecord:
         kernel: Kernel log lines from the affected nodes.
         places: Worker -> (node, slot).
         step_s: The average step time before the failure.
-        uncounted_s: Training time before a ledger that stops without an end entry, or in a job in neither mode.
-            The number of steps is unknown.
+        uncounted_s: Training time before a ledger that stops without an end entry, or in a job without a mode
+            or a commit point. The number of steps is unknown.
         stalled_at_stop_s: How long the job had been stalled when it was told to stop, or 0.
         is_test: Keepstep injected faults into the job.
     """

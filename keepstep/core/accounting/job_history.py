@@ -104,6 +104,7 @@ class _Reader:
         self._world_s = 0.0  # when the script last started
         self._stalled_s = 0.0  # time in incidents since then
         self._launched_s = 0.0  # when the ranks' processes last started
+        self._ran_s = 0.0  # how long the script had run before the newest incident
         self._last = 0
         self._is_test = False
         self._stalled_at_stop_s = 0.0
@@ -150,14 +151,15 @@ class _Reader:
                 is_test=self._is_test,
             )
             self.history.failures.append(record)
+            self._ran_s = time_s - max(self._launched_s, self._world_s)
         record.entries.append(sequence)
         record.incident, record.closed = body, kind == "incident_closed"
         self._attribution.explain(record)
         if not record.step_s:
             steps = max((int(victim.get("step", 0)) for victim in record.victims), default=0)
             record.step_s = self._pace(record.time_s, steps)
-        if (body.get("evidence") or {}).get(STEPS_UNKNOWN):
-            record.uncounted_s = record.time_s - self._launched_s
+        if (is_unknown := (body.get("evidence") or {}).get(STEPS_UNKNOWN)) is not None:
+            record.uncounted_s = self._ran_s if is_unknown else 0.0
         if record.closed:
             self._stalled_s += min(float(body.get("total_s") or 0.0), time_s - self._world_s)
         for victim in record.victims:
@@ -230,6 +232,7 @@ class _Reader:
                 world_size=self.history.last_size,
                 is_test=self._is_test,
                 step_s=self._pace(time_s, int(end.get("steps", 0))),
+                uncounted_s=self._trained_s(time_s) if end.get(STEPS_UNKNOWN) else 0.0,
             )
         )
 

@@ -155,6 +155,14 @@ class CensusTaken(ResentEvent):
     traits: tuple[str, ...] = ()
 
 
+@message("BackwardPassesCounted")
+class BackwardPassesCounted(ResentEvent):
+    """A rank's script has computed gradients many times, and has not reached its first commit point."""
+
+    worker: int
+    passes: int
+
+
 @message("LimitsNoticed")
 class LimitsNoticed(ResentEvent):
     """All the limits of protection that a worker has met so far, such as an integration that does not work."""

@@ -20,9 +20,10 @@ from keepstep.core.job.launch.sizes import smaller_size
 from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.protection.copies import rebuilds_without_survivor
+from keepstep.core.job.protection.first_commit import advance_first_commit
 from keepstep.core.job.protection.mirrors import update_mirrors
 from keepstep.core.job.protection.placement import choose_replacements, colocated_members
-from keepstep.core.job.protection.protection_status import publish_protection
+from keepstep.core.job.protection.protection_status import publish_protection, reported_protection
 from keepstep.core.job.protection.required_protection import why_required_protection_fails
 from keepstep.core.job.protection.restart_budget import (
     count_worker_start,
@@ -95,6 +96,7 @@ def advance(state: JobState, now_s: float) -> None:
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
         advance_retries(state, now_s)  # for workers that have waited for a save
         advance_resize(state, now_s)
+        advance_first_commit(state, now_s)
     broadcast_changes(state, now_s)
     if reason := why_required_protection_fails(state, now_s):
         give_up(state, EXIT_UNPROTECTED, reason, now_s, by="usage")
@@ -180,6 +182,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
+    deadlines.append(state.protection.commit_expected_s)
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
     due = [mark for mark in (*deadlines, state.suspicions.due_s, broadcast_due_s(state)) if mark is not None]
@@ -360,6 +363,9 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
     count_lost_steps(state)
     if why_check_fails(state, LOOP):
         _restart(state, "rollback", f"{reason}, while training unprotected", now_s)
+    elif state.protection.no_commit_reason:
+        why = reported_protection(state).reason
+        _restart(state, "restarted_in_setup", f"{reason}; protection is off ({why})", now_s)
     else:
         reason = f"{reason}, before step {state.setup_steps} was published"
         _restart(state, "restarted_in_setup", reason, now_s)

@@ -204,6 +204,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             failing[str(body["check"])] = str(body["reason"])
             if not body["reason"]:
                 del failing[str(body["check"])]
+        case "no_commit":
+            state.protection.no_commit_reason = body["reason"]
         case "fingerprint":
             state.protection.divergence = str(body["text"])
         case "retry":

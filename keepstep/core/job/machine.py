@@ -18,6 +18,7 @@ from keepstep.core.events import (
     BackfillEnded,
     BackupMissed,
     BackupRegained,
+    BackwardPassesCounted,
     CensusTaken,
     CheckpointEvent,
     CollectiveStalled,
@@ -109,6 +110,7 @@ from keepstep.core.job.progress import (
     resumed,
 )
 from keepstep.core.job.protection.backups import backup_missed, backup_regained
+from keepstep.core.job.protection.first_commit import backward_passes_counted
 from keepstep.core.job.protection.inputs import forget_lost_observers, inputs_compared
 from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
 from keepstep.core.job.protection.notices import limits_noticed
@@ -279,6 +281,8 @@ class JobMachine:
                 prior_updates_counted(state, event)
             case CensusTaken():
                 census_taken(state, event)
+            case BackwardPassesCounted():
+                backward_passes_counted(state, event, now_s)
             case LimitsNoticed():
                 limits_noticed(state, event)
             case InputsCompared():

@@ -73,6 +73,7 @@ def progressed(
     for number in members:
         state.members.workers[number].step = steps[number]
     if members:
+        state.progress.has_committed |= any(steps[number] for number in members)
         advance_published(state, members[0], published)
         state.moves.step_timer.observe(state.progress.published, now_s)
     newest = None if state.lifecycle.restarting else state.newest
@@ -149,6 +150,7 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
     if state.incident is not None:
         places = state.member_ranks
         state.incident.record_resumed({number: places[number] for number in members}, now_s)
+    state.progress.has_committed = True
     state.progress.resumed.update(members)
     state.restarts.forget_start_failures()
     if len(state.progress.resumed) < len(state.newest.ranks):

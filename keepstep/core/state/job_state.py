@@ -42,7 +42,7 @@ from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.exclusions import Exclusions, machine_of
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, RESIZE, SUSPICION, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
+from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
@@ -230,6 +230,12 @@ class JobState:
     def setup_steps(self) -> int:
         """The published steps from which a lost rank is replaced."""
         return self.start_step + (TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps)
+
+    @property
+    def awaits_first_commit(self) -> bool:
+        """Whether a transparent job has started, and nothing shows yet that Keepstep can see its steps."""
+        has_steps = self.progress.has_committed or self.resize.trained_size or self.has_checkpoint
+        return self.transparent and bool(self.generations) and not has_steps
 
     @property
     def is_trying_size(self) -> bool:
@@ -618,6 +624,10 @@ class JobState:
         if incident is not None:
             if resolution in ("unresolved", "unprotected") and not job_succeeded:
                 incident.steps_lost = self._unsaved_steps(max(incident.steps_lost, incident.reached_step))
+            if self.awaits_first_commit and resolution != "restarted_in_setup" and not incident.steps_lost:
+                incident.evidence[STEPS_UNKNOWN] = True
+            elif self.transparent and STEPS_UNKNOWN in incident.evidence:
+                incident.evidence[STEPS_UNKNOWN] = False  # it was a long setup after all
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())
         self.failed_generations = FailedGenerations()
@@ -676,6 +686,8 @@ class JobState:
         )
         if unsaved_steps:
             body["unsaved_steps"] = unsaved_steps
+        elif self.protection.no_commit_reason and not is_planned:
+            body[STEPS_UNKNOWN] = True
         self.persist("end", body | ({"signal": signal} if signal else {}))
         level = "warning" if by == "stop" and UNSAVED not in reason else "error"
         if exit_code == 0 or signal == API_STOP:

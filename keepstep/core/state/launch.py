@@ -7,7 +7,7 @@ from typing import Final
 
 # Readiness of a spare that waits for a rank before `keepstep.init()`, where its script reads a rank variable.
 BEFORE_INIT = "before_init"
-# A key of an incident's evidence: the job had no mode, so nobody has counted the steps that it lost.
+# A key of an incident's evidence: the job had no mode or no commit point, so nobody has counted the steps that it lost.
 STEPS_UNKNOWN = "steps_unknown"
 
 MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`

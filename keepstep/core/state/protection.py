@@ -22,6 +22,8 @@ class ProtectionState:
         announced: The last `SetProtected`, or None before the first.
         unreplicated: The ranks without a replica, or None while they are unknown.
         required_by_s: When `--require-protection` ends a job that is still in setup.
+        commit_expected_s: When a transparent job without a commit point is reported as unprotected.
+        no_commit_reason: The text of that report, until the first commit.
     """
 
     replicas: ReplicaTable
@@ -36,6 +38,8 @@ class ProtectionState:
     announced: bool | None = None
     unreplicated: frozenset[int] | None = None
     required_by_s: float | None = None
+    commit_expected_s: float | None = None
+    no_commit_reason: str | None = None
 
     def forget_comparisons(self) -> None:
         """Forget how replicas have compared, when all ranks start again."""

@@ -18,6 +18,7 @@ class ProgressState:
         published: The most steps that a member has published.
         published_before: After a controller restart, `published` as recorded with the newest generation.
         setup_over: Whether the ranks are far enough that a lost one is replaced, instead of restarting all.
+        has_committed: Whether any rank has ever reported a step, also before a restart.
         resumed: The members that have resumed training in the newest generation.
         last_plan_generation: The newest generation whose recovery plan is known.
     """
@@ -25,6 +26,7 @@ class ProgressState:
     published: int = 0
     published_before: int | None = None
     setup_over: bool = False
+    has_committed: bool = False
     resumed: set[int] = field(default_factory=set)
     last_plan_generation: int = -1
 

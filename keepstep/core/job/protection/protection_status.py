@@ -67,6 +67,8 @@ def reported_protection(state: JobState) -> Protection:
     A transparent rank checks its own copies. A model-aware one does not, and leaves a failure to the vote.
     """
     status = protection(state)
+    if status.on and (reason := state.protection.no_commit_reason):
+        return Protection(on=False, reason=reason)
     if not status.on or state.transparent or state.phase is not JobPhase.RUNNING:
         return status
     if every_shard_has_copy(state, complete=True):

@@ -16,6 +16,7 @@ from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPas
 from keepstep.core.job.protection.replica_rules import fingerprint_seen
 from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
 
 STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.launch.fallback`
@@ -124,6 +125,8 @@ def count_lost_steps(state: JobState) -> None:
         workers = state.members.workers
         steps = (workers[number].step for number in state.member_ranks if number in workers)
         state.incident.steps_lost = max(state.incident.steps_lost, state.progress.published, *steps)
+        if state.protection.no_commit_reason:
+            state.incident.evidence[STEPS_UNKNOWN] = True
 
 
 def why_unrecoverable(state: JobState, gone: Sequence[int]) -> str | None:
