@@ -50,6 +50,7 @@ from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
+from keepstep.core.devices import gpu_name, visible_devices
 from keepstep.core.events import Event, UsageRejected, WorkerExited, WorkerFinished
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
@@ -245,6 +246,8 @@ class Agent:
         self._dirs.adopt_previous(found.segment_dir, found.socket.parent)
         self._peers.prefer_address(found.peer)
         self._begin(found.spec)
+        if self._announcements.gpus is not None:  # the health sources start before the controller answers
+            self._assign_gpus(self._announcements.gpus)
         self._store.announce(self._announcements.generation or 0)
         for worker in self._workers.living():
             self._console_router.adopt(worker)
@@ -365,6 +368,8 @@ class Agent:
                 self._announcements.protection = action
                 for living in self._workers.living():
                     self._workers.send_to(living.number, action)
+            case act.AssignGpus():
+                self._assign_gpus(action)
             case Release():
                 for number in action.workers:
                     self._announcements.release(number)
@@ -398,6 +403,17 @@ class Agent:
                 self._stop(action.hard)
             case _:
                 raise WireError(f"{type(action).__name__} is not a valid action for an agent")
+
+    def _assign_gpus(self, action: act.AssignGpus) -> None:
+        self._announcements.gpus = action
+        for worker in self._workers.living():
+            self._workers.send_to(worker.number, action)
+        visible = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))
+        names = tuple(gpu_name(gpu, visible) for gpu in action.gpus)
+        self._backfill.slot_gpus = names
+        if self._config.health is not None:
+            self._config.health.use_gpus(names)
+        self._adoption.save()
 
     def _update_intervals(self, progress_s: float) -> None:
         self._sampler.set_progress_interval(progress_s)

@@ -28,6 +28,8 @@ class HealthWatch(Protocol):
 
     async def run(self, send: Callable[[HealthSeen], None]) -> None: ...
 
+    def use_gpus(self, names: tuple[str, ...]) -> None: ...
+
 
 async def watch_health(watch: HealthWatch | None, send: Callable[[HealthSeen], None]) -> None:
     """Run the health monitor, if there is one, and pass its readings to `send`."""

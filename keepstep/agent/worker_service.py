@@ -98,6 +98,8 @@ class WorkerService:
                 **spec.worker_settings(),
             )
         )
+        if self._announcements.gpus is not None:  # before any message that gives the worker a rank
+            link.send(self._announcements.gpus)
         if worker.prepare is not None and worker.before_init:
             link.send(worker.prepare)
         for message in self._announcements.missed_messages(link.worker):

@@ -473,7 +473,7 @@ class Controller:
                 self._send(action.node, action)
             case act.Probe():
                 self._send(action.by, action)
-            case act.StartBackfill() | act.StopBackfill():
+            case act.StartBackfill() | act.StopBackfill() | act.AssignGpus():
                 self._send(action.node, action)
             case _ if isinstance(action, (*act.FOR_CHECKPOINT_SERVICE, act.SaveFromMemory)):
                 self._send(action.node, action)

@@ -50,6 +50,18 @@ class StartWorker:
     world_size: int = 0
 
 
+@message("AssignGpus")
+class AssignGpus:
+    """Tell a node's agent and workers the GPU of each slot, and the device index that each rank's script selects.
+
+    Each of `gpus` is a `keepstep.core.devices.GpuReference`. Without this message, slot n has the n-th GPU.
+    """
+
+    node: str
+    gpus: tuple[str, ...]
+    device_indexes: tuple[int, ...]
+
+
 @message("StandBy")
 class StandBy:
     """Tell an idle worker that it is a spare. With init(symmetric=True) it warms up as `rehearse_rank`."""
@@ -420,6 +432,7 @@ class EndJob:
 Action = (
     Persist
     | StartWorker
+    | AssignGpus
     | StandBy
     | InterruptStep
     | CheckSpare

@@ -41,7 +41,9 @@ def build_source_runner(
     sources = [_source(name, options, place, run_dir) for name in options.names]
     if not sources:
         return None
-    return SourceRunner(node, sources, log_line=log_line, asked=options.names if options.asked else ())
+    return SourceRunner(
+        node, sources, log_line=log_line, asked=options.names if options.asked else (), place=place
+    )
 
 
 def drop_directory(run_dir: Path, node: str) -> Path:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from keepstep import clock
 from keepstep.core.events import HealthSeen, SignalSeen
-from keepstep.monitor.source import NotHereError, Source
+from keepstep.monitor.source import NotHereError, Place, Source
 
 MAX_WAITING = 2048  # queued signals; the oldest are dropped first
 MAX_SIGNALS = 256  # per message
@@ -32,7 +32,7 @@ class SourceRunner:
     """Runs the health sources of one node. `run` polls until cancelled.
 
     `asked` lists the sources that the user requested explicitly. If one of those is unavailable, a warning is
-    logged; for the others, this only appears in the health report.
+    logged; for the others, this only appears in the health report. `place` is the one that the sources share.
     """
 
     def __init__(
@@ -43,7 +43,9 @@ class SourceRunner:
         log_line: Callable[[str, str], None] | None = None,
         asked: Sequence[str] = (),
         deadline_s: float = DEADLINE_S,
+        place: Place | None = None,
     ) -> None:
+        self._place = place or Place(node)
         self._node = node
         self._log_line = log_line or (lambda text, level: None)
         self._asked = frozenset(asked)
@@ -53,6 +55,10 @@ class SourceRunner:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._filled = asyncio.Event()
         self._hanging: set[str] = set()
+
+    def use_gpus(self, names: tuple[str, ...]) -> None:
+        """Attribute later signals about these GPUs to the slots 0, 1 and so on."""
+        self._place.visible = names
 
     async def run(self, send: Callable[[HealthSeen], None]) -> None:
         """Poll until cancelled, and send the signals in messages of at most `MAX_SIGNALS`."""

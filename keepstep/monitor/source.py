@@ -18,9 +18,12 @@ class NotHereError(Exception):
     """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Place:
-    """The monitored node. `visible` is its workers' CUDA_VISIBLE_DEVICES, or None for all GPUs."""
+    """The monitored node. `visible` names the GPU of each slot, and is None if slot n has GPU n.
+
+    It is the launcher's CUDA_VISIBLE_DEVICES at first, and changes if the script turns out to use other GPUs.
+    """
 
     node: str
     slots: int = 1

@@ -26,7 +26,7 @@ from keepstep.transparent.commit import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
-from keepstep.transparent.process import compiler_loading, script_environment
+from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
 from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
@@ -42,7 +42,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output
 from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.devices import has_current_context, shown_gpu
+from keepstep.worker.process.devices import gpu_of, has_current_context, shown_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
@@ -100,6 +100,7 @@ class TransparentWorker:
         recovery = RecoveryThread(
             session, collectives.reconnector, tensors, faults, progress, migration, mirror
         )
+        self._has_checked_gpu = False
         self._notices: tuple[str, ...] = ()
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
@@ -207,6 +208,18 @@ class TransparentWorker:
         if isinstance(fabric := self._session.fabric, NcclFabric) and fabric.device.index is None:
             fabric.device = gpu
 
+    def _check_gpu(self, gpu: torch.device, optimizer: Optimizer) -> None:
+        """Report the GPU that a rank starts on. A replacement gives up its rank if it is not on its slot's."""
+        self._has_checked_gpu = True
+        # An optimizer may be offloaded. But a job on CPUs has a context too, if it pins memory.
+        if gpu_of(optimizer) is None and not (self._session.gpu and torch.cuda.memory_allocated(gpu)):
+            return
+        if isinstance(self._source, Replacement):
+            if reason := gpu_choice.why_gpu_is_wrong(gpu.index):
+                self._source.fail(reason, retry=True)
+        elif choice := gpu_choice.describe_choice(self._session.worker, gpu.index):
+            self._session.link.send(choice)
+
     @property
     def tensor_state(self) -> TensorState:
         """The state that decides which calls of `step()` are commit points."""
@@ -233,6 +246,8 @@ class TransparentWorker:
             gpu = torch.device("cuda", torch.cuda.current_device())
             if self._session.gpu not in (None, gpu):
                 self._use_gpu(gpu)
+            if not self._has_checked_gpu:
+                self._check_gpu(gpu, point.optimizer)
             if self._session.live and not self._session.groups.observing:
                 budget_of(gpu).step_ended()
         if self._takeover is None:

@@ -119,6 +119,7 @@ class BackfillRunner:
         self._guarded = False
         self._guardian: Guardian | None = None
         self._shutting_down = False
+        self.slot_gpus: tuple[str, ...] | None = None  # if the controller has assigned them
         self._runs: dict[int, _Run] = {}
         self._ended: dict[int, BackfillEnded] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -169,7 +170,7 @@ class BackfillRunner:
             self._guardian, self._guarded = Guardian(self._segments), True
         self._ended.pop(action.fill, None)
         mark = str(self._segments / f"{action.fill}-{action.run}")
-        environment = backfill_environment(action, mark=mark)
+        environment = backfill_environment(action, mark=mark, slot_gpus=self.slot_gpus)
         try:
             output = self._open_log(action.fill)
             try:

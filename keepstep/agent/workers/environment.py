@@ -245,7 +245,11 @@ def launcher_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def backfill_environment(
-    action: StartBackfill, *, mark: str, base: Mapping[str, str] | None = None
+    action: StartBackfill,
+    *,
+    mark: str,
+    base: Mapping[str, str] | None = None,
+    slot_gpus: tuple[str, ...] | None = None,
 ) -> dict[str, str]:
     """Return a backfill job's environment: the agent's own without the job's secrets, plus the slot.
 
@@ -259,7 +263,7 @@ def backfill_environment(
         if name not in _OUTER_LAUNCHER_VARS and not name.startswith((_OUTER_LAUNCHER_PREFIX, "KEEPSTEP_"))
     }
     env.setdefault("OMP_NUM_THREADS", "1")
-    devices = visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
+    devices = slot_gpus or visible_devices(env.get("CUDA_VISIBLE_DEVICES"))
     if devices is None:
         env["CUDA_VISIBLE_DEVICES"] = str(action.slot)
     elif action.slot < len(devices):

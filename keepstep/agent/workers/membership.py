@@ -9,7 +9,7 @@ from collections.abc import Iterable, Set
 from typing import Any
 
 from keepstep.agent.workers.locations import StateLocations
-from keepstep.core.actions import Announce, Release, SetProtected, StandBy
+from keepstep.core.actions import Announce, AssignGpus, Release, SetProtected, StandBy
 from keepstep.wire.codec import as_json, from_json
 from keepstep.wire.deltas import apply_change
 from keepstep.wire.messages import AnnounceChange, Fenced
@@ -26,6 +26,7 @@ class AnnouncedMembership:
         # The generation of the last full restart. Segments and state records from before it are obsolete.
         self.fresh_since = 0
         self.protection: SetProtected | None = None  # the controller resends it to a restarted agent
+        self.gpus: AssignGpus | None = None
         self.locations = StateLocations()
         self._standing_by: dict[int, StandBy] = {}
         self._released: set[int] = set()
@@ -170,6 +171,7 @@ class AnnouncedMembership:
             "fresh_since": self.fresh_since,
             "missed_until": self._missed_until,
             "standing_by": [as_json(action) for action in self._standing_by.values()],
+            "gpus": None if self.gpus is None else as_json(self.gpus),
             "released": sorted(self._released),
             "member_since": [[worker, self._member_since[worker]] for worker in listed],
             "earlier_members": _ranges(self._member_since.keys() - listed),
@@ -190,6 +192,7 @@ class AnnouncedMembership:
         self.fresh_since = int(state["fresh_since"])
         self._missed_until = int(state.get("missed_until", -1))
         self._standing_by = {action.worker: action for action in map(from_json, state["standing_by"])}
+        self.gpus = from_json(state["gpus"]) if state.get("gpus") else None
         self._released = set(state["released"])
         self._member_since = {int(worker): int(since) for worker, since in state["member_since"]}
         for start, end in state.get("earlier_members", ()):

@@ -153,3 +153,20 @@ class MachineReturned(Event):
 
 
 PreemptionEvent = PreemptibleFound | MachinePreempted | MachineReturned
+
+
+@message("GpuChosen")
+class GpuChosen(ResentEvent):
+    """A rank of a transparent job has reached its first commit point on the device `device_index`.
+
+    `visible` lists the devices of its process, each as a `keepstep.core.devices.GpuReference`.
+    """
+
+    worker: int
+    device_index: int
+    visible: tuple[str, ...]
+    launcher_gpu_count: int
+
+    @property
+    def gpu(self) -> str:
+        return self.visible[self.device_index]

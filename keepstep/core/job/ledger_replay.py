@@ -20,6 +20,7 @@ from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.exclusions import EXCLUSION
 from keepstep.core.state.generations import generation_from_body
+from keepstep.core.state.gpus import GpuLayout
 from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -132,6 +133,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             )
         case "uses_gpus" if state.config.replace_unit == "auto":
             state.members.keep_nodes_whole()
+        case "gpus":
+            state.gpus.layout = GpuLayout.from_body(body)
         case "slot_failure":
             worker, at_s = state.members.workers[int(body["worker"])], float(body["at_s"]) + clock_shift_s
             state.node_groups.record_failure(worker, at_s, avoid=bool(body["avoid"]))

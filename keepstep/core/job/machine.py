@@ -29,6 +29,7 @@ from keepstep.core.events import (
     ExclusionsChanged,
     FailureReported,
     FingerprintTaken,
+    GpuChosen,
     GroupTimedOut,
     HeartbeatMissed,
     HeartbeatResumed,
@@ -135,6 +136,7 @@ from keepstep.core.job.retries.nan import step_rejected
 from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
 from keepstep.core.job.scheduling.exclusions import exclusions_changed
+from keepstep.core.job.scheduling.gpus import advance_gpu_layout, gpu_chosen
 from keepstep.core.job.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.job.scheduling.preemption import (
     advance_preemptions,
@@ -194,6 +196,7 @@ class JobMachine:
         elif state.phase is not JobPhase.OVER:
             self._take(event, now_s)
             judge_suspects(state, now_s)
+            advance_gpu_layout(state)
             advance_policy(state, now_s)
             advance_preemptions(state, now_s)
             advance(state, now_s)
@@ -229,6 +232,8 @@ class JobMachine:
                 self._worker_idle(event)
             case SpareChecked():
                 spare_checked(state, event, now_s)
+            case GpuChosen():
+                gpu_chosen(state, event)
             case LinkMeasured():
                 link_measured(state, event, now_s)
             case WorkerExited():

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Iterable
 from typing import Any
 
-from keepstep.core.events import StateDescribed
+from keepstep.core.events import GpuChosen, StateDescribed
 from keepstep.core.timeouts import Workload
 from keepstep.core.types import StatePart
 
@@ -18,6 +18,7 @@ MAX_STEPS = 1 << 53  # the largest integer that every JSON parser represents exa
 MAX_BYTES = 1 << 60
 MAX_RANK_BYTES = 1 << 48  # per rank; more than a process can address
 MAX_SECONDS = 1e9
+MAX_GPUS = 4096  # of one node
 # Upper bounds by field name.
 _SCALAR_LIMITS: dict[str, float] = {
     **dict.fromkeys(
@@ -26,6 +27,7 @@ _SCALAR_LIMITS: dict[str, float] = {
     **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes", "bytes_per_s"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds", "stall_s"), MAX_SECONDS),
     **dict.fromkeys(("timeout_s", "nccl_retries_s"), MAX_SECONDS),
+    "launcher_gpu_count": MAX_GPUS,
 }
 _PER_WORKER_LIMITS: dict[str, float] = {
     "steps": MAX_STEPS,
@@ -72,6 +74,8 @@ def why_report_is_impossible(report: Any, *, world_size: int, newest: int | None
         for worker, value in values.items():
             if not 0 <= value <= limit:
                 return f"{name} of worker {worker} cannot be {value}"
+    if isinstance(report, GpuChosen) and not 0 <= report.device_index < len(report.visible) <= MAX_GPUS:
+        return f"there is no device {report.device_index} among {len(report.visible)}"
     if isinstance(report, StateDescribed):
         return _validate_state(report.parts) or _validate_workload(report.workload)
     return None

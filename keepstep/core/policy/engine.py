@@ -6,8 +6,8 @@ The engine knows nothing about generations or spares. `policy.actions` applies i
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
@@ -126,6 +126,16 @@ class PolicyEngine:
     # By node, the last such warning that an earlier controller acted on. The ledger does not say if it has ended.
     restored_warnings: dict[str, tuple[str, str]] = field(default_factory=dict)
     ranks_per_node: int = 0  # the most seen so far
+
+    def move_deferred(self, new_slot: Callable[[str, int], int | None]) -> None:
+        """Let deferred signals follow their GPUs to other slots, and drop those for which `new_slot` has none."""
+        for key, signal in list(self.deferred.items()):
+            if signal.slot is None:
+                continue
+            if (slot := new_slot(signal.node, signal.slot)) is None:
+                del self.deferred[key]
+            else:
+                self.deferred[key] = replace(signal, slot=slot)
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""

@@ -40,6 +40,7 @@ from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.exclusions import Exclusions, machine_of
+from keepstep.core.state.gpus import GpuUse
 from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, RESIZE, SUSPICION, Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT, TRANSPARENT_SETUP_STEPS
@@ -191,6 +192,7 @@ class JobState:
     moves: Migrations = field(default_factory=Migrations)
     exclusions: Exclusions = field(default_factory=Exclusions)
     node_groups: NodeGroups = field(default_factory=NodeGroups)
+    gpus: GpuUse = field(default_factory=GpuUse)
     fill: BackfillQueue = field(default_factory=BackfillQueue)  # backfill jobs
     preemptions: Preemptions = field(default_factory=Preemptions)
     resize: ResizeState = field(default_factory=ResizeState)
@@ -441,6 +443,7 @@ class JobState:
         self.node_groups.generation_started(fresh=generation.fresh)
         if generation.fresh:
             self.lifecycle.start_running()
+            self.gpus.ranks_started(generation.ranks)
             self.progress.restart_from(generation.start_step)
             self.forget_shards()
             self.protection.forget_comparisons()

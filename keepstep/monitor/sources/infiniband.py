@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.core.detection import ports
-from keepstep.core.devices import slot_of
+from keepstep.core.devices import GpuIdentity, slot_of
 from keepstep.core.events import OTHERS, SignalSeen
 from keepstep.inputs.nccl import nccl_settings
 from keepstep.monitor.gpus import cards
@@ -81,7 +81,7 @@ class InfinibandSource:
         self._root = root
         self._environ = environ
         self._settings: Mapping[str, str] = {}
-        self._gpus: list[Path] = []
+        self._gpu_paths: dict[GpuIdentity, Path] = {}
         self._rises = Rises()
         self._ports: dict[str, RdmaPort] = {}
 
@@ -89,11 +89,9 @@ class InfinibandSource:
         if not self._paths():
             raise NotHereError(f"an InfiniBand or RoCE adapter in {self._root}")
         self._settings = {**self._environ, **nccl_settings(self._environ)}
-        self._gpus = [
-            (self._root.parent.parent / f"bus/pci/devices/{card.bus}.0").resolve()
-            for card in cards()
-            if slot_of(card, self._place.slots, self._place.visible)[1] != OTHERS
-        ]
+        self._gpu_paths = {
+            card: (self._root.parent.parent / f"bus/pci/devices/{card.bus}.0").resolve() for card in cards()
+        }
 
     def close(self) -> None:
         """Do nothing; this source holds no resources."""
@@ -101,7 +99,12 @@ class InfinibandSource:
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
         signals = [signal for path in self._paths() for signal in self._read(path)]
         signals += self._vanished()
-        unused = unused_ports(list(self._ports.values()), self._gpus, self._place.slots, self._settings)
+        gpus = [
+            path
+            for card, path in self._gpu_paths.items()
+            if slot_of(card, self._place.slots, self._place.visible)[1] != OTHERS
+        ]
+        unused = unused_ports(list(self._ports.values()), gpus, self._place.slots, self._settings)
         for signal in signals:
             if signal.device not in unused:
                 yield self._beside_siblings(signal) if signal.kind == ports.RATE else signal

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import signal
@@ -25,6 +26,7 @@ from keepstep.transparent.process import launch
 from keepstep.wire.forking import ForkOrder, WaitingChild
 from keepstep.wire.memory import background
 from keepstep.worker.process import forking
+from keepstep.worker.process.local_rank import GpuTarget
 
 EXIT_TIMEOUT_S = 10.0
 _POLL_S = 0.1
@@ -105,7 +107,7 @@ class DrillLauncher:
         self._process: _DrillProcess | None = None
         self._started = -1
 
-    def start(self, order: StartDrill) -> None:
+    def start(self, order: StartDrill, target: GpuTarget | None = None) -> None:
         """Start the drill, unless `order` repeats the last one. Never raises."""
         if order.drill == self._started:
             return
@@ -118,7 +120,7 @@ class DrillLauncher:
         try:
             ours, theirs = socket.socketpair()
             with theirs:
-                process = self._process = _spawn(order, theirs.fileno())
+                process = self._process = _spawn(order, theirs.fileno(), target)
         except OSError as error:
             self._report(order, DrillReport("skipped", f"the drill could not start: {error}"))
             return
@@ -198,12 +200,19 @@ def _of_exit(status: int | None) -> DrillReport:
     return DrillReport("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
 
 
-def _spawn(order: StartDrill, descriptor: int) -> _DrillProcess:
+def _spawn(order: StartDrill, descriptor: int, target: GpuTarget | None) -> _DrillProcess:
     original = launch.original()
     purpose = "caches" if order.caches_only else "check"
     if order.segment_kind is not None:
         purpose = str(order.segment_kind)
-    arguments = [str(descriptor), str(order.rank), order.address, purpose, *original.command]
+    arguments = [
+        str(descriptor),
+        str(order.rank),
+        order.address,
+        purpose,
+        json.dumps(target),
+        *original.command,
+    ]
     command = [sys.executable, "-u", "-m", "keepstep.transparent.startup.drill_main", *arguments]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
         process = _fork(command, log.fileno(), descriptor) or _StartedDrill(

@@ -1,6 +1,6 @@
-"""The drill process: `python -m keepstep.transparent.startup.drill_main DESCRIPTOR RANK ADDRESS PURPOSE COMMAND...`.
+"""The drill process, with the arguments `DESCRIPTOR RANK ADDRESS PURPOSE GPU COMMAND...`.
 
-`PURPOSE` is "check", "caches", or the kind of long step segment to repeat.
+`PURPOSE` is "check", "caches", or the kind of long step segment to repeat. `GPU` is a `GpuTarget` or null, as JSON.
 It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import os
 import sys
 import threading
@@ -59,7 +60,8 @@ def _stop_before_contact(reporter: Reporter, contact: guard.ServiceContact) -> N
 def main() -> None:
     """Run the drill that `sys.argv` describes."""
     descriptor, rank = map(int, sys.argv[1:3])
-    address, purpose, *command = sys.argv[3:]
+    address, purpose, gpu, *command = sys.argv[3:]
+    target = local_rank.GpuTarget(*fields) if (fields := json.loads(gpu)) else None
     os.set_inheritable(descriptor, False)
     reporter = Reporter(descriptor)
     with contextlib.suppress(OSError):  # if memory runs out, the kernel must choose the drill
@@ -76,7 +78,10 @@ def main() -> None:
     catalog.watch()
     threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()
     rank_environment.guard_rank_variables(
-        lambda: rank, on_other_device=functools.partial(_accept_device, reporter)
+        lambda: rank,
+        on_other_device=functools.partial(_accept_device, reporter),
+        gpu_target=lambda _: target,
+        on_missing_gpu=lambda _, reason: reporter.finish(DrillReport("skipped", reason)),
     )
     rank_environment.await_final()
     sandbox.wake(rank)

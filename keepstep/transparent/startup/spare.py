@@ -64,7 +64,12 @@ class _Spare:
             spare_start.report_storage_failure(succeeded=False)
             raise
         self._was_supplied = sandbox.fetch_history()
-        rank_environment.guard_rank_variables(self._wait, on_other_device=self._keep_local_rank_or_exit)
+        rank_environment.guard_rank_variables(
+            self._wait,
+            on_other_device=self._keep_local_rank_or_exit,
+            gpu_target=self._waiter.gpu_target,
+            on_missing_gpu=_refuse_rank,
+        )
         if waits or local_rank.device_order_is_fixed():
             rank_environment.await_final()
             return
@@ -130,7 +135,7 @@ class _Spare:
 
     def _on_message(self, message: object) -> None:
         if isinstance(message, StartDrill):
-            self._drills.start(message)
+            self._drills.start(message, self._waiter.gpu_target(message.rank))
 
     def _before_contact(self, contact: guard.ServiceContact) -> None:
         if not contact.can_wait:
@@ -167,10 +172,12 @@ class _Spare:
             f"slot {slot} cannot take LOCAL_RANK={wanted}, because it has no GPU or its devices cannot be "
             "reordered. Give each spare its own GPU, or use --virtual-local-rank"
         )
-        spare_start.report_once(
-            lambda worker: RestoreFailed(worker=worker, rank=rank, reason=reason, retry=True)
-        )
-        os._exit(EXIT_WARMUP_FAILED)
+        _refuse_rank(rank, reason)
+
+
+def _refuse_rank(rank: int, reason: str) -> NoReturn:
+    spare_start.report_once(lambda worker: RestoreFailed(worker=worker, rank=rank, reason=reason, retry=True))
+    os._exit(EXIT_WARMUP_FAILED)
 
 
 def start() -> None:
@@ -181,7 +188,7 @@ def start() -> None:
 def await_restart() -> None:
     """Wait for a rank before the script starts. It then runs as in a first start, or resumes from a checkpoint."""
     waiter = spare_start.RankWaiter()
-    rank_environment.guard_rank_variables(waiter.wait)
+    rank_environment.guard_rank_variables(waiter.wait, gpu_target=waiter.gpu_target)
     rank_environment.await_final()
     generation, spec = waiter.generation, waiter.welcome and waiter.welcome.checkpoints
     if spec and generation is not None and generation.fresh and generation.checkpoint:

@@ -80,12 +80,17 @@ def gpu_of(optimizer: torch.optim.Optimizer) -> torch.device | None:
 
 
 def other_gpu_warning(tensors: Mapping[str, torch.Tensor]) -> str | None:
-    """Return a warning if one of `tensors` is on a GPU other than the current one."""
+    """Return a warning if one of `tensors` is on a GPU other than the current one, or than the slot's."""
     for name, tensor in tensors.items():
         if tensor.is_cuda and tensor.device.index != (current := torch.cuda.current_device()):
             return (
                 f"{name} is on {tensor.device}, but this worker's GPU is cuda:{current}. Random state on other GPUs "
                 "is not restored after a failure: place the model on run.device"
+            )
+        if tensor.is_cuda and current != (own := local_cuda_device().index) < torch.cuda.device_count():
+            return (
+                f"{name} is on {tensor.device}, but this worker's slot has cuda:{own}. Spares and health signals "
+                "follow the slots: list the job's GPUs in the launcher's CUDA_VISIBLE_DEVICES, and use run.device"
             )
     return None
 

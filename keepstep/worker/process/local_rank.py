@@ -1,4 +1,4 @@
-"""Give a replacement the lost rank's LOCAL_RANK without changing the device that LOCAL_RANK selects."""
+"""Give a replacement the lost rank's LOCAL_RANK and device index, on the GPU of its own slot."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-from keepstep.core.devices import visible_devices
+from keepstep.core.devices import GpuReference, visible_devices
 
 DEV = Path("/dev")
 # AMD, Habana, TPU and Trainium devices, which CUDA_VISIBLE_DEVICES is not known to reorder, and
@@ -16,17 +17,31 @@ DEV = Path("/dev")
 OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*", "dxg")
 
 
+class GpuTarget(NamedTuple):
+    """The GPU of a worker's slot, and the device index that the script of its rank will select."""
+
+    gpu: GpuReference
+    device_index: int
+
+
 def cuda_devices() -> tuple[str, ...]:
     """Return the visible CUDA devices in order, without initializing CUDA."""
     named = visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES"))
-    if named is not None:
-        return named
+    return installed_devices() if named is None else named
+
+
+def installed_devices() -> tuple[str, ...]:
+    """Return the CUDA devices that are visible without CUDA_VISIBLE_DEVICES."""
     return tuple(str(index) for index, _ in enumerate(DEV.glob("nvidia[0-9]*")))
+
+
+def has_other_accelerators() -> bool:
+    return any(any(DEV.glob(pattern)) for pattern in OTHER_ACCELERATORS)
 
 
 def device_order_is_fixed() -> bool:
     """Whether changing CUDA_VISIBLE_DEVICES would fail to renumber this process's accelerators."""
-    if any(any(DEV.glob(pattern)) for pattern in OTHER_ACCELERATORS):
+    if has_other_accelerators():
         return True
     for name, check in (("torch.cuda", "is_initialized"), ("torch.xpu", "is_available")):
         if getattr(sys.modules.get(name), check, bool)():
@@ -42,6 +57,13 @@ def cuda_driver_is_initialized() -> bool:
     except OSError:
         return False
     return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # fails before cuInit
+
+
+def with_gpu_at(devices: Sequence[str], name: str, index: int) -> list[str] | None:
+    """Return as many devices, with the GPU `name` at `index`, or None if they are too few."""
+    if name in devices:
+        return reordered(devices, devices.index(name), index)
+    return [*devices[:index], name, *devices[index + 1 :]] if index < len(devices) else None
 
 
 def reordered(devices: Sequence[str], slot: int, local_rank: int) -> list[str] | None:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from keepstep.core.devices import NO_GPU, gpu_name, visible_devices
 from keepstep.core.state.launch import NODE_STRIDES_VARIABLE
 from keepstep.exit_codes import EXIT_RANK_READ
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
@@ -51,6 +52,8 @@ class _PendingRank:
         *,
         keep_local_rank: bool,
         on_other_device: Callable[[int, int, int], bool] | None = None,
+        gpu_target: Callable[[int], local_rank.GpuTarget | None] = lambda rank: None,
+        on_missing_gpu: Callable[[int, str], None] = lambda rank, reason: None,
     ) -> None:
         self.names = rank_variables()
         self.node_strides = _node_strides()
@@ -59,7 +62,14 @@ class _PendingRank:
         self.final: int | None = None
         self.keep_local_rank = keep_local_rank
         self.warning = ""
-        self.own_device: dict[str, str] = {}  # LOCAL_RANK -> device, once the devices have been reordered
+        self.assigned_gpu: str | None = None  # by the controller, as named in CUDA_VISIBLE_DEVICES
+        self.arranged: tuple[
+            str, ...
+        ] = ()  # the devices that the driver will see, once they have been reordered
+        self._device_index: int | None = None  # the index that must select the slot's GPU from then on
+        self._launcher_devices = local_rank.cuda_devices()
+        self._gpu_target = gpu_target
+        self._on_missing_gpu = on_missing_gpu
         self.read_by_child = mmap.mmap(-1, 1)  # shared with forked processes, such as DataLoader workers
         self._wait_for_rank = wait_for_rank
         self._on_other_device = on_other_device
@@ -96,7 +106,15 @@ class _PendingRank:
             return
         self.export(rank)
         wanted = rank % ranks_per_node()
-        if wanted != self._slot and not local_rank_is_virtual():
+        if (target := self._gpu_target(rank)) is not None:
+            os.environ["LOCAL_RANK"] = str(wanted)
+            if not self._take_gpu(target):
+                self.warning = (
+                    f"slot {self._slot} cannot give rank {rank} its GPU as cuda:{target.device_index}, because "
+                    "its node shows too few GPUs or CUDA was initialized too early"
+                )
+                self._on_missing_gpu(rank, self.warning)
+        elif wanted != self._slot and not local_rank_is_virtual():
             accepts = self._on_other_device
             if self._move_device_to(wanted) or (accepts is not None and accepts(rank, self._slot, wanted)):
                 os.environ["LOCAL_RANK"] = str(wanted)
@@ -107,7 +125,7 @@ class _PendingRank:
                     "select the process that writes checkpoints or logs by run.rank."
                 )
         self.final = rank
-        if not self.own_device and self is _pending:
+        if self._device_index is None and self is _pending:
             os.environ.__class__ = os._Environ  # nothing is left to intercept
 
     def _local_rank_is_fixed(self) -> bool:
@@ -123,9 +141,47 @@ class _PendingRank:
         order = local_rank.reordered(devices, self._slot, index)
         if order is not None:
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(order)
-            if order[index] != str(index):
-                self.own_device = {str(index): order[index]}
+            self.arranged = tuple(order)
+            self._device_index = index
         return order is not None
+
+    def _take_gpu(self, target: local_rank.GpuTarget) -> bool:
+        """Make the index that the rank's script selects mean the slot's GPU. Returns whether that is possible."""
+        name = gpu_name(target.gpu, self._launcher_devices)
+        devices = local_rank.cuda_devices()
+        order = local_rank.with_gpu_at(devices, name, target.device_index)
+        # A GPU that the launcher does not see is from a list of the script, which may yet be set and be longer.
+        if name == NO_GPU or (order is None and name in self._launcher_devices):
+            return False
+        if order is not None and tuple(order) != devices:
+            if local_rank.device_order_is_fixed():
+                return False
+            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(order)
+        self.arranged = tuple(order or devices)
+        self.assigned_gpu = name
+        self._device_index = target.device_index
+        return True
+
+    def with_own_gpu(self, setting: str) -> str:
+        """Return the script's value for CUDA_VISIBLE_DEVICES, with this slot's GPU in place of the lost worker's."""
+        index = self._device_index
+        if index is None:
+            return setting
+        devices = visible_devices(setting) or ()
+        # Once the driver has started, the value is only meant for child processes.
+        is_for_children = os.getpid() != self._pid or local_rank.device_order_is_fixed()
+        if self.assigned_gpu is not None:
+            order = None if is_for_children else local_rank.with_gpu_at(devices, self.assigned_gpu, index)
+        elif setting == str(index):  # a copy of LOCAL_RANK
+            return self.arranged[index]
+        elif is_for_children or devices == self.arranged[: len(devices)]:
+            order = None
+        else:
+            order = local_rank.reordered(devices, self._slot, index)
+        if order is None:
+            return setting
+        self.arranged = tuple(order)
+        return ",".join(order)
 
 
 _pending: _PendingRank | None = None
@@ -146,9 +202,8 @@ class _GuardedEnviron(os._Environ):
         return str(os._Environ.__getitem__(self, name))
 
     def __setitem__(self, name: str, value: str) -> None:
-        if name == "CUDA_VISIBLE_DEVICES" and _pending is not None:
-            # A script that copies LOCAL_RANK here means its own device, not the lost worker's.
-            value = _pending.own_device.get(value, value)
+        if name == "CUDA_VISIBLE_DEVICES" and _pending is not None and isinstance(value, str):
+            value = _pending.with_own_gpu(value)
         _before_change(name)
         os._Environ.__setitem__(self, name, value)
 
@@ -227,6 +282,8 @@ def guard_rank_variables(
     *,
     keep_local_rank: bool = False,
     on_other_device: Callable[[int, int, int], bool] | None = None,
+    gpu_target: Callable[[int], local_rank.GpuTarget | None] = lambda rank: None,
+    on_missing_gpu: Callable[[int, str], None] = lambda rank, reason: None,
 ) -> None:
     """Intercept reads of the rank variables.
 
@@ -235,11 +292,29 @@ def guard_rank_variables(
         keep_local_rank: Never change LOCAL_RANK.
         on_other_device: Called with the rank, the slot and the rank's LOCAL_RANK if that index cannot be made to
             select the slot's device. Returns whether to use it all the same.
+        gpu_target: Returns where a rank's GPU belongs, or None if LOCAL_RANK is taken to select it.
+        on_missing_gpu: Called with the rank and the reason if the GPU cannot be put there.
     """
     global _pending
     keep_local_rank = keep_local_rank or local_rank_is_virtual()
-    _pending = _PendingRank(wait_for_rank, keep_local_rank=keep_local_rank, on_other_device=on_other_device)
+    _pending = _PendingRank(
+        wait_for_rank,
+        keep_local_rank=keep_local_rank,
+        on_other_device=on_other_device,
+        gpu_target=gpu_target,
+        on_missing_gpu=on_missing_gpu,
+    )
     os.environ.__class__ = _GuardedEnviron
+
+
+def assigned_gpu() -> str | None:
+    """Return the GPU that the controller has assigned to this worker's slot, if it has."""
+    return None if _pending is None else _pending.assigned_gpu
+
+
+def arranged_devices() -> tuple[str, ...]:
+    """Return the order that this worker's devices were given for its rank, or nothing if they have the launcher's."""
+    return () if _pending is None else _pending.arranged
 
 
 def await_final() -> None:

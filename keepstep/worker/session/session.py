@@ -21,6 +21,7 @@ import torch
 from keepstep import clock
 from keepstep.core.actions import (
     Announce,
+    AssignGpus,
     InterruptStep,
     Prepare,
     Release,
@@ -378,6 +379,8 @@ class Session:
                 self.on_announce()
             case SetProtected(protected=protected):
                 self.job_protected = protected
+            case AssignGpus():
+                pass  # a worker orders its devices before it has a session
             case Prepare():
                 with self.lock:
                     self.prepare = message

@@ -15,7 +15,7 @@ import pytest
 
 from keepstep.agent.workers import cleanup, procfs
 from keepstep.agent.workers.guardian import Guardian
-from keepstep.core.actions import StartBackfill, StopBackfill
+from keepstep.core.actions import AssignGpus, StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
 from keepstep.wire.messages import Stop
 from tests.unit.monitor.sources.test_nvml import compile_library
@@ -185,3 +185,16 @@ def test_guardian_kills_only_the_backfill_processes(tmp_path: Path) -> None:
         for process in (left, other):
             process.kill()
             process.wait()
+
+
+def test_job_gets_the_gpu_that_was_assigned_to_its_slot(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
+
+    async def scenario() -> None:
+        async with node("pass") as n:
+            await n.send(AssignGpus(node="node-a", gpus=("@2", "@0", "@1"), device_indexes=(2, 0)))
+            await n.send(fill(1, "import os; print('GPU', os.environ['CUDA_VISIBLE_DEVICES'])"))
+            await n.event(BackfillEnded)
+            assert "GPU 5" in log(n)
+
+    asyncio.run(scenario())

@@ -9,6 +9,7 @@ from keepstep.core.job.failures.worker_loss import process_lost
 from keepstep.core.job.protection.mirrors import reconcile_mirrors
 from keepstep.core.job.scheduling.backfill import reconcile_backfill
 from keepstep.core.job.scheduling.exclusions import avoid_if_excluded
+from keepstep.core.job.scheduling.gpus import offer_slots
 from keepstep.core.job.scheduling.migration import end_leave_drain, restart_migrations
 from keepstep.core.job.scheduling.preemption import preempted_node_joined, preempted_node_lost
 from keepstep.core.job.waiting import refill_later
@@ -20,7 +21,7 @@ from keepstep.core.state.recovery import FailureReport
 
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
-    state.members.offer(event.node, event.slots)
+    offer_slots(state, event.node, event.slots)
     reconcile_mirrors(state, event, now_s)
     is_new = event.node not in state.nodes or state.nodes[event.node].link is AgentConnectionState.LOST
     _register_node(state, event)

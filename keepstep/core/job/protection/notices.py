@@ -12,15 +12,18 @@ _OVERFLOW = f"there are more than {MAX_NOTICES} notices, and the others are not 
 
 def limits_noticed(state: JobState, event: LimitsNoticed) -> None:
     """Persist and log the new notices."""
-    known = state.verification.notices
     for notice in event.notices:
-        text = notice[:MAX_DETAIL_CHARS]
-        if text in known or len(known) > MAX_NOTICES:
-            continue
-        if len(known) == MAX_NOTICES:
-            text = _OVERFLOW
-        known.append(text)
-        state.persist(
-            "note", {"about": "verification", "check": "notice", "outcome": "found", "detail": text}
-        )
-        state.log(text, "warning")
+        add_notice(state, notice)
+
+
+def add_notice(state: JobState, notice: str) -> None:
+    """Persist and log a notice, unless it is known."""
+    known = state.verification.notices
+    text = notice[:MAX_DETAIL_CHARS]
+    if text in known or len(known) > MAX_NOTICES:
+        return
+    if len(known) == MAX_NOTICES:
+        text = _OVERFLOW
+    known.append(text)
+    state.persist("note", {"about": "verification", "check": "notice", "outcome": "found", "detail": text})
+    state.log(text, "warning")

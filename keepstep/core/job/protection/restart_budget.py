@@ -50,7 +50,7 @@ def may_start_worker(state: JobState) -> bool:
 
 def may_start_workers(state: JobState, count: int) -> bool:
     """Return whether the budget allows starting `count` workers for one recovery."""
-    if count <= 0 or state.outage is not None:
+    if count <= 0 or state.outage is not None or state.gpus.has_unused_slots:
         return True
     if state.config.default_restart_budget:
         return may_start_worker(state)
@@ -69,4 +69,6 @@ def count_worker_start(state: JobState, now_s: float) -> None:
 def _start_is_free(state: JobState) -> bool:
     if state.outage is not None:
         return True  # the worker stands in for one that has failed on storage
+    if state.gpus.has_unused_slots:
+        return True  # it stands in for a spare that the user has asked for
     return state.config.default_restart_budget and state.restarts.last_recovery == len(state.generations)

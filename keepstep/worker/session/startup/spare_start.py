@@ -19,7 +19,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-from keepstep.core.actions import Announce, Prepare, Release
+from keepstep.core.actions import Announce, AssignGpus, Prepare, Release
+from keepstep.core.devices import NO_GPU
 from keepstep.core.events import SelfCheckFailed, StorageFailed, WorkerIdle
 from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
@@ -126,6 +127,20 @@ class RankWaiter:
         self._last_sent: dict[type, object] = {}
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
+        self._assigned: AssignGpus | None = None
+
+    def gpu_target(self, rank: int) -> local_rank.GpuTarget | None:
+        """Return where `rank` expects this slot's GPU, if the controller has said so for the job's current size."""
+        assigned = self._assigned
+        if (
+            assigned is None
+            or self.welcome is None
+            or len(assigned.device_indexes) != self.welcome.world_size
+        ):
+            return None
+        slot = self._identity.slot
+        gpu = assigned.gpus[slot] if slot < len(assigned.gpus) else NO_GPU
+        return local_rank.GpuTarget(gpu=gpu, device_index=assigned.device_indexes[rank])
 
     def send(self, message: object) -> None:
         """Send a message from any thread. The last one of each type is sent again after a reconnect."""
@@ -173,6 +188,8 @@ class RankWaiter:
                     case Prepare(rank=rank):
                         self.migrating = True
                         return rank
+                    case AssignGpus() as assigned:
+                        self._assigned = assigned
                     case Release():
                         self._exit("the job has finished", 0)
                     case Fenced(reason=reason):

@@ -52,6 +52,7 @@ OWNERS = {
     "moves": ("scheduling/migration",),
     "exclusions": ("scheduling/exclusions",),
     "node_groups": ("scheduling/node_groups",),
+    "gpus": ("scheduling/gpus",),
     "fill": ("scheduling/backfill",),
     "preemptions": ("scheduling/preemption",),
     "resize": ("resizing", "launch/sizes"),

@@ -36,7 +36,7 @@ def limit_memory(monkeypatch, *available_mib):
 def drill(monkeypatch, code, timeout_s=60.0):
     """Run `code` in place of a drill, and return the report."""
 
-    def spawn(order, descriptor):
+    def spawn(order, descriptor, target):
         command = [sys.executable, "-S", "-c", code]
         return launcher._StartedDrill(
             subprocess.Popen(command, pass_fds=(descriptor,), start_new_session=True)
