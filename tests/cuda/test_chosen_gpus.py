@@ -129,6 +129,24 @@ def test_rank_takes_an_allowed_gpu_of_another_node(stub: Lane, tmp_path: Path, s
         assert gpus_by_rank(*(node.run_dir for node in job.nodes.values())) == expected
 
 
+def test_survivor_restarts_in_place_on_its_gpu(stub: Lane) -> None:
+    program = (SCRIPT, "--sharded", "--select", "[3, 2][local]")
+    job = stub.run(
+        program, spares=1, faults=["rank=0,step=20,at=backward"], env={"KEEPSTEP_SHARD_LOG_BYTES": "0"}
+    )
+    [incident] = job.ledger("incident_closed")
+    assert job.status == 0 and incident["restarted_in_place"] == [1], job.output
+    assert gpus_by_rank(job.run_dir) == {0: [3, 3], 1: [2, 2]}
+
+
+def test_restart_of_all_ranks_keeps_the_layout(stub: Lane) -> None:
+    faults = [f"rank={rank},step=7,at=backward" for rank in range(2)]
+    job = stub.run((SCRIPT, "--show", "'5,3'"), spares=1, faults=faults, options=("--max-restarts", "1"))
+    assert job.status == 0 and "restarting all ranks" in job.output, job.output
+    assert gpus_by_rank(job.run_dir) == {0: [5, 5], 1: [3, 3]}
+    assert sum(note["about"] == "gpus" for note in job.ledger("note")) == 1
+
+
 def test_replacement_that_selects_another_gpu_gives_up_its_rank(stub: Lane) -> None:
     select = "local + (2 if int(os.environ['KEEPSTEP_WORKER']) < 2 else 4)"
     job = stub.run((SCRIPT, "--select", select), faults=["rank=0,step=7,at=backward"], timeout_s=300)

@@ -1,4 +1,4 @@
-"""DDP on the GPU that --select gives. With --permit, it pauses before the step number in that file."""
+"""Trains on the GPU that --select gives. With --permit, it pauses before the step number in that file."""
 
 import argparse
 import os
@@ -7,12 +7,14 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
 
 from tests.cuda.stub import control
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--select", default="local", help="an expression for the device index")
 parser.add_argument("--show", help="an expression for CUDA_VISIBLE_DEVICES")
+parser.add_argument("--sharded", action="store_true")
 parser.add_argument("--permit", type=Path)
 args = parser.parse_args()
 
@@ -23,7 +25,8 @@ if args.show:
 torch.cuda.set_device(eval(args.select))
 dist.init_process_group("nccl")
 torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8).cuda())
+wrap = fully_shard if args.sharded else torch.nn.parallel.DistributedDataParallel
+model = wrap(torch.nn.Linear(8, 8).cuda())
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(rank)
 for step in range(50):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from keepstep.core.events import BackwardPassesCounted
 from keepstep.core.job.protection.self_checks import protection
-from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 
@@ -43,6 +42,8 @@ def advance_first_commit(state: JobState, now_s: float) -> None:
 
 
 def _report(state: JobState, span: str, now_s: float) -> None:
+    if state.gone():
+        return  # the job is ending or about to restart
     if state.protection.no_commit_reason is None:
         reason = f"Keepstep has seen no step() of a torch.optim.Optimizer in the first {span}. {_ADVICE}"
         _set_reason(state, reason)
@@ -50,9 +51,8 @@ def _report(state: JobState, span: str, now_s: float) -> None:
             state.log(f"protection off: {reason}", "warning")
     # The first commit closes the incident of a restart. Without one, the job would be shown as recovering for ever.
     has_restarted = state.incident is not None and state.incident.resolution == "restarted_in_setup"
-    if has_restarted and not state.gone() and state.recovery.failure_report is None:
+    if has_restarted and state.recovery.failure_report is None:
         state.close_incident(now_s, "rollback")
-        refill_later(state, now_s)
 
 
 def _set_reason(state: JobState, reason: str | None) -> None:
