@@ -22,6 +22,7 @@ from keepstep.model_aware import passthrough
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.process_group import BACKEND_NAME, register
 from keepstep.model_aware.collectives.replay_log import ReplayLog
+from keepstep.model_aware.collectives.store import create_default_store
 from keepstep.model_aware.loaders.epoch_split import GlobalBatchSampler
 from keepstep.model_aware.loaders.factory import cursor_for
 from keepstep.model_aware.loop.loop import Loop
@@ -199,7 +200,7 @@ def _init_protected(
         track_ddp_wrappers()
         track_joins()
         dist.init_process_group(
-            BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size
+            BACKEND_NAME, store=create_default_store(session), rank=rank, world_size=session.world_size
         )
     if not session.warming_up:
         session.dispatch(Connected(generation=session.generation_number))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from typing import Any
@@ -22,6 +23,7 @@ from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.resumption import Resumption, reject_other_mode
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.commit import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
@@ -60,6 +62,8 @@ class TransparentWorker:
 
     def __init__(self, backend: str | None) -> None:
         output.tolerate_full_disk()
+        with contextlib.suppress(OSError, RuntimeError):  # it is tried again, on any free port
+            default_store().serve_early()
         session = self._session = TransparentSession(Identity.from_environment())
         uses_nccl = "nccl" in backend.lower() if backend else torch.cuda.is_available()
         session.device_type = "cuda" if uses_nccl else "cpu"
@@ -239,6 +243,7 @@ class TransparentWorker:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
         backward_loss.passes.stop()
         self._report_notices()
+        default_store().at_commit_point()
         if not self._session.checks.disabled:
             self._saver.inspect(point)
             compiler_loading.publish_compiler_settings()
@@ -276,3 +281,4 @@ class TransparentWorker:
             if self._rank == 0 and self._session.segment.step == self._resumed_step:
                 self._session.log(_NO_PROGRESS)
             self._commits.finish()
+            default_store().before_exit()

@@ -26,6 +26,7 @@ from keepstep.transparent.checkpointing.libraries import held_libraries
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
+from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
@@ -241,6 +242,7 @@ class Resumption(StateSource):
         collectives.issuer.go_live()
         try:
             collectives.reconnector.connect(self._generation)
+            default_store().connect()
             collectives.reconnector.start_replay(
                 collectives.reconnector.agree(self._generation, header.step, keeps=False)
             )

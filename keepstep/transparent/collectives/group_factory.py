@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.collectives import objects, samples
+from keepstep.transparent.collectives import objects, samples, store_patches
 from keepstep.transparent.collectives.async_saves.saves import AsyncSaves
 from keepstep.transparent.collectives.connections.direct import DirectWork
 from keepstep.transparent.collectives.connections.link import LINK_ERRORS, GenerationGroups
@@ -32,23 +32,16 @@ from keepstep.transparent.collectives.groups import (
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
 from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.reconnector import Reconnector
-from keepstep.transparent.collectives.store import ScriptStore
+from keepstep.transparent.collectives.store import default_store
+from keepstep.transparent.collectives.store_server import WrittenKeys
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
-from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
-from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.startup.group_setup import group_setup
-
-USES_STORE = Problem(
-    "the default store",
-    "its keys are lost in a recovery",
-    "Use collectives instead after the first optimizer step, or turn off the feature that uses the store.",
-)
 
 
 class _CompletedWorkRule(SnapshotRule):
@@ -66,6 +59,7 @@ class _CompletedWorkRule(SnapshotRule):
 def install() -> None:
     """Call before the script can import names from torch.distributed. It has no effect on other groups."""
     objects.install()
+    store_patches.install()
     patch_split_group()
     patch_set_timeout()
     for kind in (PendingWork, DirectWork, DoneWork, BatchWork):
@@ -96,8 +90,6 @@ class GroupFactory:
         self.samples = samples.SampleRecorder(session, issuer.log, issuer, issuer.results)
         self._reducers = Reducers()
         self._state: tuple[Any, bytes] = (None, b"")
-        self._store = ScriptStore(self._store_connection, issuer.results)
-        self._store_connections = ThreadLocal()
         self._kept: list[LoggedGroup] = []  # C++ code may outlive the script's references
         self._is_installed = False
 
@@ -113,9 +105,7 @@ class GroupFactory:
             self._is_installed = True
             with group_setup(self._session):
                 self._install()
-        options = {name: value for name, value in script_options.items() if name != "init_method"}
-        if options.get("store") is None:
-            options["store"] = self._store
+        options = store_patches.with_store(backend, script_options)
         groups_before = len(self._kept)
 
         def is_ours(error: Exception) -> bool:
@@ -133,6 +123,7 @@ class GroupFactory:
         if self._session.device_type == "cuda":
             self._extend_synchronize()
         install()
+        default_store().attach(self._session, self._issuer, self._reconnector)
         if not self._session.groups.observing:
             self._saves.install()
             tasks.install()
@@ -212,22 +203,11 @@ class GroupFactory:
                 if groups.observing and groups.failed:
                     raise RuntimeError(groups.failed)
 
-    def _store_connection(self) -> AgentStore | None:
-        """Return the calling thread's connection for the script's own store requests."""
-        if self._session.groups.warming_up:
-            return None
-        self._wait_until(lambda: self._issuer.dispatcher is not None)
-        link, own = self._reconnector.link, self._store_connections
-        assert link is not None
-        self._log.problems.setdefault("store", USES_STORE)
-        if getattr(own, "link", None) is not link:
-            own.store, own.link = link.open_store(), link
-        store: AgentStore = own.store
-        return store
-
     def state(self) -> bytes:
-        """Return DDP's bucket layouts and the table of groups. The same object while unchanged."""
-        state = {"table": self._table.state(), "reducers": self._reducers.state()}
+        """Return DDP's bucket layouts, the table of groups and the store's keys. The same object while unchanged."""
+        state: dict[str, Any] = {"table": self._table.state(), "reducers": self._reducers.state()}
+        if written := default_store().written.encoded():
+            state["store"] = written
         if state != self._state[0]:
             self._state = (state, json.dumps(state, sort_keys=True).encode())
         return self._state[1]
@@ -237,3 +217,4 @@ class GroupFactory:
         state = json.loads(data)
         self._table.load_state(state["table"])
         self._reducers.load_state(state["reducers"])
+        default_store().written = WrittenKeys.merged([state.get("store", "")])

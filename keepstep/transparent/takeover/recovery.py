@@ -30,6 +30,7 @@ from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives.reconnector import Reconnector
+from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import is_stored, stored_digests
 from keepstep.transparent.mirroring.stash import stash_rank
@@ -221,6 +222,7 @@ class RecoveryThread:
                 return
             self.receiver = None
             device_transfer.decline(session)
+        default_store().connect()
         self._reconnector.start_replay(plan)
         with session.lock:
             if session.segment.phase is Phase.WAITING:

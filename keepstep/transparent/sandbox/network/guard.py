@@ -268,6 +268,12 @@ def before_native_contact(peer: str) -> None:
         _guard.report(peer, can_wait=True)
 
 
+def before_native_connection(peer: SocketAddress) -> None:
+    """Like `before_native_contact`, for an address on which the script itself may listen."""
+    if _guard is not None and _guard.patches.active and _guard.owner.listeners.is_service(peer):
+        _guard.report(str(peer), can_wait=True)
+
+
 def watches_program(words: Sequence[str]) -> bool:
     """Return whether a program with this command line needs `before_program_contact`."""
     if _guard is None or not _guard.patches.active:
