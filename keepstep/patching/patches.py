@@ -9,9 +9,10 @@ import mmap
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
+from keepstep.patching.builtin_functions import can_redirect, implementation_of, is_redirected, redirect
 from keepstep.patching.imports import ImportCallback, cancel, when_imported
 
 #: Called with the original function, followed by the caller's arguments.
@@ -23,7 +24,7 @@ _ABSENT = object()
 
 
 class StandIn:
-    """Stands for a built-in function or class. Unlike a Python function, it does not bind as a method."""
+    """Stands for a function or class, and equals it. Unlike a Python function, it does not bind as a method."""
 
     def __init__(self, original: Any, handler: Handler, patches: Patches, public_name: str) -> None:
         functools.update_wrapper(self, original, updated=())
@@ -38,7 +39,9 @@ class StandIn:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
 
-    # For tests such as `os.stat in os.supports_dir_fd`.
+    def __repr__(self) -> str:
+        return repr(self._original)
+
     def __eq__(self, other: object) -> bool:
         return other is self or bool(self._original == other)
 
@@ -99,16 +102,27 @@ class Patches:
         return False
 
     def function(self, module: ModuleType, name: str, handler: Handler) -> None:
-        """Replace a function or class of a module."""
+        """Replace a function or class of a module. A built-in function is redirected, and stays the same object."""
+        function = getattr(module, name)
+        if not can_redirect(function):
+            self.stand_in(module, name, handler)
+            return
+        original = implementation_of(function)
+        redirect(function, StandIn(original, self._guarded(handler), self, f"{module.__name__}:{name}"))
+        self._undo.append(functools.partial(_drop_removed_stand_ins, function))
+
+    def stand_in(self, module: ModuleType, name: str, handler: Handler) -> None:
+        """Replace only this attribute. The handler then runs before that of any redirection, even a later one."""
         wrapper = StandIn(getattr(module, name), self._guarded(handler), self, f"{module.__name__}:{name}")
         self._wrappers.append(wrapper)
         _stand_ins.append(wrapper)
         setattr(module, name, wrapper)
 
     def spread(self) -> None:
-        """Also replace the functions under their other names: a restore looks up `os.remove` in `posix`."""
-        functions = (wrapper for wrapper in self._wrappers if wrapper._original is not _io.FileIO)
-        _rebind({id(wrapper._original): wrapper for wrapper in functions})  # the import system needs FileIO
+        """Also replace the functions that could not be redirected in the modules that have imported them."""
+        # The import system needs FileIO.
+        if functions := [wrapper for wrapper in self._wrappers if wrapper._original is not _io.FileIO]:
+            _rebind({id(wrapper._original): wrapper for wrapper in functions})
 
     def method(self, cls: type, name: str, handler: Handler) -> None:
         """Replace a method. Raises TypeError if the class is immutable."""
@@ -118,13 +132,13 @@ class Patches:
         def patched(*args: Any, **kwargs: Any) -> Any:
             return handler(original, *args, **kwargs) if self.active else original(*args, **kwargs)
 
-        patched.__wrapped__ = original  # type: ignore[attr-defined]  # for `inspect.signature`
         is_static = isinstance(inspect.getattr_static(cls, name), staticmethod)
         self.assign(cls, name, staticmethod(patched) if is_static else patched)
 
     def assign(self, owner: object, name: str, replacement: object) -> None:
         """Set an attribute of a module or class. Unlike a handler, the replacement has no frame or guard around it."""
         own = vars(owner).get(name, _ABSENT)
+        _name_after_original(owner, name, replacement)
         setattr(owner, name, replacement)
 
         def undo() -> None:
@@ -185,7 +199,27 @@ class Patches:
             self._undo.pop()()
 
 
-def _in_force(function: object) -> object:
+def _name_after_original(owner: object, name: str, replacement: Any) -> None:
+    """Give a local function the name and signature of what it replaces, which `pickle` and `inspect` go by."""
+    function = replacement.__func__ if type(replacement) in (staticmethod, classmethod) else replacement
+    if type(function) is not FunctionType or "<locals>" not in function.__qualname__:
+        return
+    if "__wrapped__" in vars(function) or not callable(original := getattr(owner, name, None)):
+        return
+    if type(replacement) is classmethod:
+        original = getattr(original, "__func__", original)
+    functools.update_wrapper(function, original, updated=())
+    if isinstance(owner, type):  # the original may be inherited
+        function.__module__ = owner.__module__
+        function.__qualname__ = f"{owner.__qualname__}.{name}"
+
+
+def _drop_removed_stand_ins(function: object) -> None:
+    if is_redirected(function):
+        redirect(function, _in_force(implementation_of(function)))
+
+
+def _in_force(function: object) -> Any:
     """Skip the replacements that have been removed, in whichever order that was."""
     while type(function) is StandIn and function._patches._removed[0]:
         function = function._original

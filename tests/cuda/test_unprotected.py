@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from datetime import timedelta
 from unittest import mock
 
@@ -50,12 +49,12 @@ def capture_the_update() -> None:
     for _ in range(4):
         model(torch.ones(4, device="cuda")).sum().backward()
         optimizer.step()
-    assert not inspect.isbuiltin(open)
+    assert type(open) is not type(len)
     torch.cuda.CUDAGraph.capture_end = lambda graph: None  # the stub cannot capture
     with mock.patch("torch.cuda.is_current_stream_capturing", return_value=True):
         optimizer.step()
     torch.cuda.CUDAGraph.capture_end(None)
-    assert inspect.isbuiltin(open) and "add_" not in vars(torch.Tensor)
+    assert type(open) is type(len) and "add_" not in vars(torch.Tensor)
 
 
 def test_hooks_are_removed_although_no_commit_point_follows_a_captured_update(stub):

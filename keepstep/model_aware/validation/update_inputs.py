@@ -6,6 +6,7 @@ created before `keepstep.init()` is detected only if PyTorch has marked its opti
 
 from __future__ import annotations
 
+import functools
 import gc
 import weakref
 from collections.abc import Iterable
@@ -35,11 +36,15 @@ def track_schedulers() -> None:
     several schedulers.
     """
 
+    # `inspect.signature` of a class may describe its `__new__`.
+    @functools.wraps(LRScheduler.__init__, assigned=("__module__",))
     def make(kind: type[LRScheduler], *_: Any, **__: Any) -> LRScheduler:
         instance = object.__new__(kind)
         _schedulers.add(instance)
         return instance
 
+    make.__name__ = "__new__"
+    make.__qualname__ = "LRScheduler.__new__"
     if LRScheduler.__new__ is object.__new__:
         torch_patches.assign(LRScheduler, "__new__", staticmethod(make))
 

@@ -154,7 +154,7 @@ class Interceptor:
         """Return the canonical form of a path argument, or None if the journal does not cover it."""
         with self.suspended:
             try:
-                text = os.fsdecode(path)
+                text = os.fsdecode(file_api.without_buffer(path))
                 if not text or text.startswith(("/dev/std", "/dev/fd/", "/proc/")):
                     return None
                 if dir_fd is not None:
@@ -231,10 +231,12 @@ class Interceptor:
             self._note_thread(src, options.get("src_dir_fd"))
         if not self.is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
             return original(src, dst, **options)
+        if not isinstance(src, file_api.PATH_TYPES):  # the call itself reports it
+            return original(src, dst, **options)
         with self.suspended:
             folder = options.get("src_dir_fd")
             source = self._locate(src, folder) or (
-                paths.canonical(os.fsdecode(src)) if not folder else target
+                paths.canonical(os.fsdecode(file_api.without_buffer(src))) if not folder else target
             )
         with file_api.named(src, dst):
             self._change(Effect.RENAME, source, target, functools.partial(original, src, dst, **options))
@@ -427,7 +429,6 @@ class Interceptor:
         for name in ("chmod", "chown", "utime", "setxattr", "listxattr"):
             patches.function(os, name, self._metadata)
         patches.spread()
-        file_api.patch_globbing(patches)
         native.install(self._call_native, patches, writers=False)
 
     def end_replay(self) -> None:
@@ -492,7 +493,7 @@ class Interceptor:
     def _scandir(self, original: Any, /, path: Any = None) -> Any:
         if (names := self._names(path)) is None:
             return original(path)
-        folder = os.fspath(path or ".")
+        folder = os.fspath(file_api.without_buffer(path) or ".")
         entries = [os.path.join(folder, file_api.like(folder, name)) for name in names]
         return file_api.Listing(
             [file_api.ListedFile(os.path.basename(entry), entry, os.path.abspath(entry)) for entry in entries]

@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
-from keepstep.patching.builtin_functions import redirect
+from keepstep.patching.builtin_functions import implementation_of, redirect
 from keepstep.patching.imports import when_imported
 from keepstep.transparent import notices
 from keepstep.transparent.process import cpython
@@ -109,7 +109,7 @@ def _redirect_functions() -> None:
         raise TypeError(reason)
     unshifted = _NODE_CLOCK_PACKAGES | _waiting_libraries()
     for function in _FUNCTIONS.values():
-        redirect(function, lambda original: _shifted(original, unshifted))
+        redirect(function, _shifted(implementation_of(function), unshifted))
 
 
 def _shifted(original: Callable[..., Any], unshifted: frozenset[str]) -> Callable[..., Any]:

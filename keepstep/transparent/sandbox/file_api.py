@@ -5,7 +5,6 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
-import glob
 import io
 import os
 import shutil
@@ -23,6 +22,9 @@ from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
 _OPENER_POSITIONS = {"open": 6, "FileIO": 2}  # after the first argument
+# Python 3.11 still takes these as paths, although `os.fspath` does not.
+_BUFFER_TYPES = (bytearray, memoryview) if sys.version_info < (3, 12) else ()
+PATH_TYPES = (str, bytes, os.PathLike, *_BUFFER_TYPES)
 
 
 class FileApi:
@@ -70,7 +72,6 @@ class FileApi:
         patches.function(io, "FileIO", self._open)
         patches.function(tempfile, "mkdtemp", self._mkdtemp)
         patches.function(tempfile, "_sanitize_params", self._temporary_place)
-        patch_globbing(patches)
 
     def _unless_library(self, handler: Handler, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Imports look up tens of thousands of installed files, which need no translation."""
@@ -157,7 +158,12 @@ class FileApi:
 
     def _symlink(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
         with named(dst):
-            original(src, self._view.for_creation(self._find(dst, options, False)), *args, **options)
+            original(
+                src,
+                self._view.for_creation(self._find(without_buffer(dst), options, False)),
+                *args,
+                **options,
+            )
 
     def _with_two_paths(
         self,
@@ -229,26 +235,14 @@ class FileApi:
                     file.flush()
 
 
-def patch_globbing(patches: Patches) -> None:
-    """Make pathlib's globs use the patched functions. From Python 3.13 on, a class holds the originals."""
-    globber: Any = getattr(glob, "_StringGlobber", None)
-    for name in ("scandir", "lstat"):
-        if getattr(globber, name, None) == getattr(os, name):
-            patches.method(globber, name, functools.partial(_current, name))
-
-
-def _current(name: str, original: Any, /, *args: Any) -> Any:
-    return getattr(os, name)(*args)
-
-
 def _with_path(handler: Handler, original: Any, /, path: Any = None, *args: Any, **kwargs: Any) -> Any:
     lists = original.__name__ in ("listdir", "scandir")
     if path is None and (lists or original.__name__ == "listxattr"):
         path = "."
-    if not isinstance(path, str | bytes | os.PathLike) and not (lists and isinstance(path, int)):
+    if not isinstance(path, PATH_TYPES) and not (lists and isinstance(path, int)):
         return original(path, *args, **kwargs)
     with named(path):
-        return handler(original, path, *args, **kwargs)
+        return handler(original, without_buffer(path), *args, **kwargs)
 
 
 @contextlib.contextmanager
@@ -257,19 +251,25 @@ def named(path: Any, second: Any = None) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        error.filename = path if isinstance(path, int) else os.fspath(path)
+        error.filename = os.fspath(path) if isinstance(path, os.PathLike) else path
         if second is not None:
-            error.filename2 = os.fspath(second)
+            error.filename2 = os.fspath(second) if isinstance(second, os.PathLike) else second
         raise
+
+
+def without_buffer(path: Any) -> Any:
+    """Return a path that was given as a buffer as bytes, and any other value as it is."""
+    return bytes(path) if isinstance(path, _BUFFER_TYPES) else path
 
 
 def like(model: Any, text: str) -> Any:
     """Return `text` as bytes if `model` is a path in bytes."""
+    model = without_buffer(model)
     return os.fsencode(text) if not isinstance(model, int) and isinstance(os.fspath(model), bytes) else text
 
 
 def _stripped(path: Any) -> str:
-    text = os.fsdecode(path)
+    text = os.fsdecode(without_buffer(path))
     return text.rstrip("/") or text
 
 

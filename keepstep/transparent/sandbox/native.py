@@ -113,12 +113,14 @@ def _patch(opener: Opener, patches: Patches, functions: Sequence[FileFunction], 
 def _call(opener: Opener, function: FileFunction, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     position = function.position
     path = args[position] if position < len(args) else kwargs.get(function.keyword)
+    if isinstance(path, bytes) and function.flags != READ:  # a reader's bytes may be the contents
+        path = os.fsdecode(path)
     query = None
     if kwargs.get("uri") and isinstance(path, str) and path.startswith("file:"):  # as SQLite takes it
         address = urllib.parse.urlsplit(path)
         if _URI_WITHOUT_WRITES.search(address.query):
             return original(*args, **kwargs)
-        path = urllib.parse.unquote(address.path)
+        path = urllib.parse.unquote(address.path, errors="surrogateescape")
         query = address.query
     if not isinstance(path, str | os.PathLike) or not _is_local(text := os.fsdecode(path)):
         return original(*args, **kwargs)
@@ -132,7 +134,7 @@ def _call(opener: Opener, function: FileFunction, original: Any, /, *args: Any, 
         if location is None:
             return original(*args, **kwargs)
         if query is not None:
-            location = f"file:{urllib.parse.quote(location)}?{query}"
+            location = f"file:{urllib.parse.quote(os.fsencode(location))}?{query}"
         if position < len(args):
             return original(*args[:position], location, *args[position + 1 :], **kwargs)
         return original(*args, **kwargs | {function.keyword: location})

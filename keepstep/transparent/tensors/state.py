@@ -42,7 +42,7 @@ def install() -> None:
     register_watched_classes()
     interception.install()
     for module in (torch.cuda, torch.accelerator):
-        torch_patches.assign(module, "empty_cache", _freeing_first(module.empty_cache))
+        torch_patches.assign_everywhere(module.empty_cache, _freeing_first(module.empty_cache))
 
 
 def _freeing_first(original: Callable[[], None]) -> Callable[[], None]:

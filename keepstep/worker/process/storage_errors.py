@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 
 from keepstep.errors import KeepstepError
+from keepstep.patching.builtin_functions import unredirected
 from keepstep.worker.process.error_classifier import HARDWARE_ERRNO, chain_of, unintended_cause
 
 MAX_SUMMARY_CHARS = 500
@@ -27,8 +28,8 @@ _FAILED_TEXT = re.compile(
 )
 _MISSING_TEXT = re.compile(r"No such file or directory|FileNotFoundError")
 _QUOTED_PATH = re.compile(r"""['"<]([^'"<>\0]+)['">]""")
-# The sandbox replaces these functions in the globals of every module.
-_unpatched = SimpleNamespace(access=os.access, scandir=os.scandir)
+# The sandbox patches these functions.
+_unpatched = SimpleNamespace(access=unredirected(os.access), scandir=unredirected(os.scandir))
 
 #: Returns a directory that the rank has read data from, and that is now missing or empty. Transparent mode sets it.
 find_lost_directory: Callable[[], str | None] = lambda: None  # noqa: E731

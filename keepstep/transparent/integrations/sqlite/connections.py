@@ -171,6 +171,8 @@ def _remembered(name: str) -> Callable[..., Any]:
 
     def method(self: JournaledConnection, /, *args: Any, **kwargs: Any) -> Any:
         result = original(self, *args, **kwargs)
+        if name == "set_trace_callback":
+            self.keepstep_state.recorder.filter_trace(*args, *kwargs.values())
         plain = [value for value in (*args, *kwargs.values()) if isinstance(value, str | int)]
         key = f"{name}{plain}"
         calls = self.keepstep_state.calls
@@ -210,7 +212,7 @@ def _file_of(database: str, *, is_uri: bool) -> str | None:
         address = urllib.parse.urlsplit(database)
         if "mode=memory" in address.query or "vfs=memdb" in address.query:
             return None
-        database = urllib.parse.unquote(address.path)
+        database = urllib.parse.unquote(address.path, errors="surrogateescape")
     return None if database in ("", ":memory:") else os.path.realpath(database)
 
 
@@ -232,5 +234,6 @@ def install(patches: Patches) -> None:
     for name in _REGISTRATIONS:
         if hasattr(sqlite3.Connection, name):
             patches.assign(JournaledConnection, name, _remembered(name))
-    patches.function(sqlite3, "connect", _connect)
-    patches.function(sqlite3.dbapi2, "connect", _connect)
+    # `_connect` needs the script's path, so it must run before the sandbox translates that.
+    patches.stand_in(sqlite3, "connect", _connect)
+    patches.assign(sqlite3.dbapi2, "connect", sqlite3.connect)

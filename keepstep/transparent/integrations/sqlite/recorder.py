@@ -11,7 +11,7 @@ import re
 import sqlite3
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.transparent import notices
@@ -53,6 +53,40 @@ def add_notice(path: str, reason: str) -> None:
     notices.add(f"a recovery may repeat or lose rows of the SQLite database {path}, because {reason}")
 
 
+class _TraceFilter:
+    """Keeps the recorder's work from the script's trace callback.
+
+    SQLite reports the running statement again when a trigger starts, and for each of the trigger's statements. The
+    script's own triggers and `executemany` repeat a statement too, so a repetition is held until its cause is known.
+    """
+
+    def __init__(self) -> None:
+        self.callback: Callable[[str], object] | None = None
+        self.is_muted = False
+        self.holds_repetitions = False
+        self._statement = ""
+        self._held_count = 0
+
+    def __call__(self, statement: str) -> None:
+        if self.is_muted or self.callback is None:
+            return
+        if self.holds_repetitions and statement == self._statement:
+            self._held_count += 1
+            return
+        self.release()
+        self._statement = statement
+        self.callback(statement)
+
+    def release(self, *, dropped_count: int = 0) -> None:
+        """Pass on the held repetitions, except for the last `dropped_count`."""
+        count = self._held_count - dropped_count
+        self._held_count = 0
+        for _ in range(count):
+            if self.callback is not None:
+                with contextlib.suppress(Exception):  # as `sqlite3` does
+                    self.callback(self._statement)
+
+
 class RowRecorder:
     """Use it on the thread that uses the connection. Its errors never reach the script."""
 
@@ -66,6 +100,7 @@ class RowRecorder:
         self._in_script = False
         self._uncommitted: list[RowChange] = []
         self._seen_changes = 0
+        self._trace = _TraceFilter()
         # These count within the journal's segment of this number.
         self._segment = -1
         self._row_count = 0
@@ -93,14 +128,22 @@ class RowRecorder:
             self._report(_UNSEEN)
         unseen = self._connection().total_changes - self._seen_changes
         self._in_script = is_script
+        self._trace.holds_repetitions = bool(self._tables)
         try:
             yield
         finally:
             self._in_script = False
+            self._trace.holds_repetitions = False
+            self._trace.release()
         # SQLite counts the rows of a statement with RETURNING only once they have been fetched.
         is_uncounted = not self._tables and verb in _WRITES and "RETURNING" in sql.upper()
         if is_uncounted or self._connection().total_changes - self._seen_changes > unseen:
             self._report(_TOO_MANY if self._is_full else _UNSEEN)
+
+    def filter_trace(self, callback: Callable[[str], object] | None) -> None:
+        """Set the connection's trace callback, so that it sees only the script's statements."""
+        self._trace.callback = callback
+        sqlite3.Connection.set_trace_callback(self._connection(), None if callback is None else self._trace)
 
     def before_commit(self) -> None:
         """Journal the rows of the open transaction."""
@@ -136,6 +179,7 @@ class RowRecorder:
 
     def _on_row(self, table: int, is_added: int, is_counted: int, *values: Any) -> None:
         """Called by the triggers."""
+        self._trace.release(dropped_count=2)  # the start of the trigger, and its statement
         self._seen_changes += is_counted
         if self._journal() is None or self._is_full:
             self._report(_TOO_MANY)
@@ -217,11 +261,13 @@ class RowRecorder:
             )
 
     def _query(self, sql: str) -> list[Any]:
-        """Run a statement without the script's factories for rows and text."""
+        """Run a statement without the script's trace callback, and its factories for rows and text."""
         connection = self._connection()
         text_factory = connection.text_factory
         connection.text_factory = str
+        self._trace.is_muted = True
         try:
             return sqlite3.Cursor(connection).execute(sql).fetchall()
         finally:
+            self._trace.is_muted = False
             connection.text_factory = text_factory

@@ -114,6 +114,7 @@ def kind_of(cls: Any) -> ObjectKind:
     for prefix, kind in (
         ("builtins.type.", "class"),
         ("builtins.module.", "named"),
+        ("keepstep.patching.builtin_functions.", "reduced"),  # like any other built-in function
         ("builtins.StgDict.", "variables"),
         ("torch.Tensor.", "tensor"),
         ("torch.storage.UntypedStorage.", "storage"),
@@ -183,7 +184,7 @@ def reduce_record(obj: Any) -> Any:
     elif (
         kind
         in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _STRUCTURED_SCALARS, _MEMBERS)
-        or cls is types.BuiltinFunctionType
+        or issubclass(cls, types.BuiltinFunctionType)
         or treatment_of(cls) is Treatment.PICKLED_DATA
         or type_name(cls).startswith("array.")
     ):

@@ -142,7 +142,7 @@ class Named(ObjectKind):
 
 
 class StandIns(ObjectKind):
-    """The sandbox's replacement for a built-in function or class. It is recorded under the original's name."""
+    """The sandbox's replacement for a function or class. It is recorded under the original's name."""
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         module, qualname = obj.__module__, obj.__qualname__

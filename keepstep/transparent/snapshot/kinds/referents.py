@@ -28,6 +28,7 @@ from types import (
 )
 from typing import Any
 
+from keepstep.patching.builtin_functions import is_redirected
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.images.nodes import is_inline
@@ -459,6 +460,8 @@ def unaccounted(obj: object, description: Description) -> list[tuple[str, object
             continue
         known.add(id(referent))
         if not _base_names(type(referent)).isdisjoint(plan.left_out):
+            continue
+        if is_redirected(referent):  # a module's function has no state
             continue
         if type(referent) in (tuple, frozenset, MethodType, BuiltinFunctionType):
             pending += [(name, part) for part in gc.get_referents(referent)]

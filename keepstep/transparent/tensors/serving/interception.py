@@ -11,13 +11,14 @@ import atexit
 import functools
 import os
 from collections.abc import Callable, Iterable
+from types import MethodDescriptorType
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.jit._builtins import _find_builtin, _register_builtin
 
+from keepstep.patching.builtin_functions import implementation_of, redirect
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.process.forked_children import never_free
@@ -31,7 +32,7 @@ _METADATA = """
 """
 
 _guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
-_method_patches = Patches()
+_patches = Patches()
 
 
 def guard(keys: Iterable[int], before_write: Callable[[int], None]) -> None:
@@ -58,7 +59,8 @@ class _WritingMethod:
     """Stands for an in-place method of `Tensor`, and announces the write when the method is looked up.
 
     The lookup returns PyTorch's own method. So tracebacks are unchanged, and so are the tables in which tensor
-    subclasses find `Tensor.copy_` and the others by identity.
+    subclasses find `Tensor.copy_` and the others by identity. Only code that reads the dictionary of the class finds
+    this object, as Dynamo does to tell whether a subclass overrides a method. So it equals the original.
     """
 
     __slots__ = ("_bind", "_guarded", "original")
@@ -74,21 +76,37 @@ class _WritingMethod:
             announce_write(tensor)
         return self._bind(tensor, owner)
 
+    def __call__(self, tensor: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+        return self.__get__(tensor)(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.original, name)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self.original
+
+    def __hash__(self) -> int:
+        return hash(self.original)
+
+    def __bool__(self) -> bool:
+        # Dynamo resolves `super().mul_` through the dictionaries of the bases. It passes over a false entry, and
+        # then finds the inherited method.
+        return not isinstance(self.original, MethodDescriptorType)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (Tensor, self.original.__name__)
+
 
 def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a `torch._foreach_*_` function, which writes the tensors of its first argument."""
-    guarded, is_compiling = _guarded, torch.compiler.is_dynamo_compiling
+    guarded = _guarded
 
-    @functools.wraps(original)
     def foreach(*args: Any, **kwargs: Any) -> Any:
-        if not is_compiling() and guarded and args and isinstance(args[0], (list, tuple)):
+        if guarded and args and isinstance(args[0], (list, tuple)):
             for tensor in args[0]:
                 announce_write(tensor)
         return original(*args, **kwargs)
 
-    foreach.__qualname__ = original.__name__
-    if (operator := _find_builtin(original)) is not None:
-        _register_builtin(foreach, operator)
     never_compile(foreach)
     return foreach
 
@@ -104,29 +122,28 @@ def _show_originals(module: Any) -> None:
 @functools.cache
 def install() -> None:
     """Intercept the in-place methods of all tensors, and the in-place `torch._foreach_*` functions."""
-    torch_patches.on_remove(_method_patches.remove)
+    torch_patches.on_remove(_patches.remove)
     names = {name for name in dir(Tensor) if name.endswith("_") and not name.startswith("_")}
     names |= {f"__{name}__" for name in _OPERATORS.split()}
     for name in names.difference(_METADATA.split()):
         if hasattr(original := getattr(Tensor, name, None), "__get__"):
-            _method_patches.assign(Tensor, name, _WritingMethod(original))
+            _patches.assign(Tensor, name, _WritingMethod(original))
     never_compile(_WritingMethod.__get__)
-    for name in dir(torch):
+    for name in dir(torch._C._VariableFunctions):
         if name.startswith("_foreach_") and name.endswith("_"):
-            torch_patches.assign(torch, name, _announcing(getattr(torch, name)))
+            function = getattr(torch._C._VariableFunctions, name)
+            original = implementation_of(function)
+            redirect(function, _announcing(original))
+            _patches.on_remove(functools.partial(redirect, function, original))
     torch_patches.on_import({"torch._dynamo.variables.tensor": _show_originals})
     os.register_at_fork(after_in_child=_unguard_in_child)
     atexit.register(_guarded.clear)
 
 
 def uninstall() -> None:
-    """Give tensors their own methods back.
-
-    The `torch._foreach_*` wrappers stay, and only pass their calls on. Dynamo's tables and guards hold them by
-    identity, so it would compile again, and no longer know the originals.
-    """
+    """Give PyTorch its own methods and functions back."""
     _guarded.clear()
-    _method_patches.remove()
+    _patches.remove()
 
 
 def _unguard_in_child() -> None:

@@ -87,6 +87,56 @@ def random_temporary_name():
     os.replace(file.name, "last.pt")
 
 
+def removed_temporary_file():
+    with tempfile.NamedTemporaryFile("w+", dir=".") as file:
+        file.write("new" * 100_000)
+        file.flush()
+        shutil.copy(file.name, "last.pt")
+    last_to_previous()
+
+
+def early_references(rename=os.rename, open_file=open):
+    rename("last.pt", "previous.pt")
+    with open_file("old.csv", "a") as file:
+        file.write("line\n")
+    save("last.pt")
+
+
+def paths_in_buffers():
+    buffer = bytearray if sys.version_info < (3, 12) else bytes
+    os.rename(buffer(b"last.pt"), "previous.pt")
+    os.remove(buffer(b"step-1.pt"))
+    missing = buffer(b"missing")
+    try:
+        os.rename(missing, buffer(b"other"))
+    except FileNotFoundError as error:
+        filename = error.filename
+    assert filename is missing
+
+
+def sql_trace():
+    def trace(database):
+        statements = []
+        database.execute("pragma synchronous = off")
+        database.execute("pragma foreign_keys = on")
+        database.set_trace_callback(statements.append)
+        with contextlib.closing(database):
+            database.executemany("insert into runs(steps) values (?)", [(1,), (1,), (2,)])
+            database.executemany("delete from runs where id = ?", [(2,), (2,), (2,)])
+            database.execute("update runs set steps = 5")
+            database.execute("update runs set steps = 5")
+            database.commit()
+            database.set_trace_callback(None)
+            database.execute("select 1")
+        return statements
+
+    reference = sqlite3.Connection(":memory:")
+    reference.executescript(SCHEMA)
+    expected = trace(reference)
+    found = trace(sqlite3.connect("runs.db"))
+    assert found == expected, (found, expected)
+
+
 def named_after_the_time():
     for number in range(2):
         name = f"out/{datetime.now():%H%M%S.%f}"

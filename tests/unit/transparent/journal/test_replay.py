@@ -32,6 +32,7 @@ def runs_of(name, folder):
         *("oldest_of_a_list", "all_but_the_newest", "staged_directory", "emptied_directory", "latest_link"),
         *("rewritten_history", "appended_rows", "log_records", "marker", "named_after_the_time"),
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
+        *("removed_temporary_file", "early_references", "paths_in_buffers", "sql_trace"),
     ],
 )
 def test_effects_happen_once(tmp_path, segment):

@@ -268,3 +268,24 @@ def test_file_system_that_rejects_overlays_is_protected_and_cannot_hold_the_scra
         sandbox.leave()
         assert Path("second/file").read_text() == Path("log.txt").read_text() == "old"
     """)
+
+
+def test_early_references_and_paths_in_buffers_are_contained(site):
+    site.write(FILES)
+    before = site.files()
+    site.run("""
+        held = {"remove": os.remove, "open": open}
+        buffer = bytearray if sys.version_info < (3, 12) else bytes
+        sandbox.enter()
+        held["remove"]("log.txt")
+        held["open"]("new.txt", "w").close()
+        os.remove(buffer(b"out/checkpoint-1/model"))
+        os.rename(buffer(b"new.txt"), buffer(b"newer.txt"))
+        assert sorted(os.listdir()) == ["newer.txt", "out"] and not os.listdir("out/checkpoint-1")
+        tempfile.NamedTemporaryFile(dir=".").close()
+        import sqlite3
+        sqlite3.connect(b"runs.db").execute("create table runs(name)")
+        sqlite3.connect("file:%FF.db", uri=True).execute("create table runs(name)")
+        assert os.path.exists("runs.db") and os.path.exists(bytes([255]) + b".db")
+    """)
+    assert site.files() == before

@@ -54,6 +54,7 @@ WRITES = {
     "state_dict": lambda script: script.model.state_dict()["0.weight"].neg_(),
     "old alias": lambda script: script.alias.mul_(2),
     "foreach": lambda script: torch._foreach_mul_([momentum(script), *script.model.parameters()], 0.5),
+    "early reference": lambda script, zero=torch._VF._foreach_zero_: zero([momentum(script)]),
     "reinitialize": reinitialize,
     "prune": prune,
     "operator": add_in_place,
@@ -201,3 +202,53 @@ def test_compiled_code_stays_one_graph(default_device):
     finally:
         torch.set_default_device(None)
         torch.compiler.reset()
+
+
+class Image(torch.Tensor):
+    def halve(self):
+        return super().mul_(0.5)
+
+
+def assign_and_add(image):
+    image[0] = 3
+    image += 1
+    return image
+
+
+@pytest.mark.parametrize(
+    "write",
+    [lambda image: image.clamp_(min=3), assign_and_add, lambda image: image.halve()],
+    ids=["method", "operators", "super"],
+)
+def test_write_to_a_subclass_compiles(write):
+    interception.install()
+    image = torch.ones(2).as_subclass(Image)
+    try:
+        compiled = torch.compile(lambda image: write(image * 2), backend="eager", fullgraph=True)
+        assert compiled(image).tolist() == write(image * 2).tolist()
+    finally:
+        torch.compiler.reset()
+
+
+def test_torch_function_gets_the_functions_that_the_script_sees():
+    class Reporting(torch.Tensor):
+        @classmethod
+        def __torch_function__(cls, function, types, args=(), kwargs=None):
+            return function
+
+    interception.install()
+    tensor = Reporting()
+    assert torch._foreach_add_([tensor], 1) is torch._foreach_add_
+    assert tensor.add_(1) is torch.Tensor.add_
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
+def test_writes_are_scripted_and_traced(convert):
+    def update(tensor):
+        tensors = [tensor]
+        torch._foreach_add_(tensors, 1)
+        return tensors[0].mul_(2)
+
+    interception.install()
+    assert convert(update)(torch.ones(1)).item() == 4
