@@ -63,7 +63,9 @@ def attempt(probe, value):
 def differences(owner, attribute, aliases):
     """Yield the ways in which code could fail to recognize a patched attribute."""
     stored = vars(owner)[attribute]
-    if type(stored) in (staticmethod, classmethod):
+    if attribute == "__new__" and type(owner).__name__ == "pybind11_type":
+        return  # such a class has no `__new__` of its own to recognize, and no signature
+    if type(stored) in (staticmethod, classmethod, MethodType):
         stored = stored.__func__
     if (original := original_of(stored)) is None:
         yield "no __wrapped__"

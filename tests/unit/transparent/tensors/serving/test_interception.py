@@ -243,8 +243,11 @@ def test_torch_function_gets_the_functions_that_the_script_sees():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
+@pytest.mark.parametrize("convert", [getattr(torch.jit, "script", None), torch.fx.symbolic_trace])
 def test_writes_are_scripted_and_traced(convert):
+    if convert is None:
+        pytest.skip("this PyTorch has no TorchScript")
+
     def update(tensor):
         tensors = [tensor]
         torch._foreach_add_(tensors, 1)
