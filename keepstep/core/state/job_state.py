@@ -235,9 +235,9 @@ class JobState:
 
     @property
     def awaits_first_commit(self) -> bool:
-        """Whether a transparent job has started, and nothing shows yet that Keepstep can see its steps."""
+        """Whether the job has started, and nothing shows yet that Keepstep can see its steps."""
         has_steps = self.progress.has_committed or self.resize.trained_size or self.has_checkpoint
-        return self.transparent and bool(self.generations) and not has_steps
+        return bool(self.members.launch.mode and self.generations) and not has_steps
 
     @property
     def is_trying_size(self) -> bool:
@@ -627,9 +627,13 @@ class JobState:
         if incident is not None:
             if resolution in ("unresolved", "unprotected") and not job_succeeded:
                 incident.steps_lost = self._unsaved_steps(max(incident.steps_lost, incident.reached_step))
-            if self.awaits_first_commit and resolution != "restarted_in_setup" and not incident.steps_lost:
+            # A model-aware script is expected to train in `run.steps()`, until it has been reported.
+            may_have_trained = self.awaits_first_commit and (
+                self.transparent or self.protection.no_commit_reason
+            )
+            if may_have_trained and resolution != "restarted_in_setup" and not incident.steps_lost:
                 incident.evidence[STEPS_UNKNOWN] = True
-            elif self.transparent and STEPS_UNKNOWN in incident.evidence:
+            elif self.generations and STEPS_UNKNOWN in incident.evidence:
                 incident.evidence[STEPS_UNKNOWN] = False  # it was a long setup after all
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())

@@ -22,7 +22,7 @@ class ProtectionState:
         announced: The last `SetProtected`, or None before the first.
         unreplicated: The ranks without a replica, or None while they are unknown.
         required_by_s: When `--require-protection` ends a job that is still in setup.
-        commit_expected_s: When a transparent job without a commit point is reported as unprotected.
+        commit_expected_s: When a job without a commit point is reported as unprotected.
         no_commit_reason: The text of that report, until the first commit.
     """
 

@@ -1,4 +1,4 @@
-"""Report a transparent job as unprotected while it runs without ever having reached a commit point.
+"""Report a job as unprotected while it runs without ever having reached a commit point.
 
 Such a job may train with an optimizer that Keepstep cannot see, or may only have a long setup or first step. The two
 look alike, so this changes what users are told and nothing that is done to the job.
@@ -29,7 +29,7 @@ def advance_first_commit(state: JobState, now_s: float) -> None:
     if state.protection.no_commit_reason and not state.awaits_first_commit:
         _set_reason(state, None)
         if protection(state).on:
-            state.log("the script has reached optimizer.step(): protection begins")
+            state.log("the script has committed its first step: protection begins")
     # Once the job has been reported, the time only serves to close the incident of a restart.
     is_settled = state.protection.no_commit_reason is not None and state.incident is None
     if is_settled or not state.awaits_first_commit or state.phase is not JobPhase.RUNNING:
@@ -46,6 +46,10 @@ def _report(state: JobState, span: str, now_s: float) -> None:
         return  # the job is ending or about to restart
     if state.protection.no_commit_reason is None:
         reason = f"Keepstep has seen no step() of a torch.optim.Optimizer in the first {span}. {_ADVICE}"
+        if not state.transparent:
+            reason = (
+                f"no step of run.steps() was committed in the first {span}. Protection begins with such steps"
+            )
         _set_reason(state, reason)
         if protection(state).on:  # otherwise the user already has a better reason
             state.log(f"protection off: {reason}", "warning")

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from keepstep.agent.workers.membership import AnnouncedMembership
-from keepstep.core.actions import Announce, Release, StandBy
+from keepstep.core.actions import Announce, AssignGpus, Release, StandBy
 from keepstep.core.types import Generation
 from keepstep.wire.messages import Fenced
 
@@ -135,3 +135,11 @@ def test_restarted_agent_knows_the_former_nodes_of_a_rank() -> None:
     read.load(json.loads(json.dumps(membership.to_state())))
     assert read.locations.holders("record", 0) == set("abde")
     assert read.locations.holders("mirror", 0) == set("acdf")
+
+
+def test_assigned_gpus_survive_a_restart_of_the_agent() -> None:
+    earlier = AnnouncedMembership()
+    earlier.gpus = AssignGpus(node="a", gpus=("@2", "5"), device_indexes=(2, 3))
+    later = AnnouncedMembership()
+    later.load(earlier.to_state())
+    assert later.gpus == earlier.gpus

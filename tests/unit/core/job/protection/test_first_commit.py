@@ -1,4 +1,4 @@
-"""A transparent job that never reaches a commit point: its status, and what its failures claim."""
+"""A job that never reaches a commit point: its status, and what its failures claim."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from keepstep.core.actions import EndJob, KillWorker, Persist
 from keepstep.core.events import AgentJoined, BackwardPassesCounted, ModeChosen, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.job.protection.first_commit import NOTICE_AFTER_S
-from keepstep.core.state.launch import STEPS_UNKNOWN, TRANSPARENT
+from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT
 from tests.unit.core.harness import Job, of, started
 
 
@@ -71,6 +71,15 @@ def test_slow_start_is_protected_once_it_commits_even_if_protection_is_required(
     count_passes(job)  # agents resend it after a reconnect
     wait(job)
     assert protection(job)["on"] and not of(KillWorker, job.past) and not of(EndJob, job.past)
+
+
+def test_model_aware_job_is_reported_until_its_first_step():
+    job = started()
+    job.send(ModeChosen(worker=0, mode=MODEL_AWARE))
+    wait(job)
+    assert not protection(job)["on"] and "run.steps()" in protection(job)["reason"]
+    job.send(Progressed(worker=0, generation=0, step=1, published=0))
+    assert protection(job)["on"]
 
 
 def test_report_survives_the_controller():
