@@ -224,6 +224,10 @@ class _GuardedEnviron(os._Environ):
             _pending.before_read("RANK")
         return os._Environ.__iter__(self)
 
+    def __len__(self) -> int:
+        # `os.posix_spawn` and `os.execve` index the lists of keys and values up to this length.
+        return sum(1 for _ in self)
+
 
 def _before_change(name: str) -> None:
     """Scripts change Slurm's variables to steer a library. The rank's values must not overwrite that later."""
@@ -333,6 +337,9 @@ def recording_rank_reads() -> Iterator[set[str]]:
         def __iter__(self) -> Iterator[str]:
             # A copy of the whole environment must not count as a lookup.
             return (name for name in super().__iter__() if name not in names)
+
+        def __len__(self) -> int:
+            return sum(1 for _ in self)
 
         def __getitem__(self, name: str) -> str:
             if name in names and (package := _package(_caller())) != "torch":
