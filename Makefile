@@ -20,7 +20,9 @@ CUDA_PROCESSES ?= $(if $(shell command -v nvidia-smi),0,2)
 LEGACY_CUDA_VENV ?= build/venv-cuda-legacy
 # What depends on PyTorch's earlier NCCL backend.
 LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py test_direct_collectives.py \
-	test_stub_nccl.py::test_blocking_and_errors \
+	test_stub_nccl.py::test_blocking_and_errors test_stub_graphs.py::test_captured_collectives \
+	test_graphs.py::test_graph_with_collectives_trains_and_exits_as_under_torchrun \
+	test_graphs.py::test_captured_two_way_exchange_stays_grouped \
 	test_nccl_setup.py::test_job_that_takes_a_communicator_trains_unprotected \
 	test_stalled_gpus.py::test_group_timeout_starts_a_recovery \
 	test_failures.py::test_cuda_error_replaces_the_worker_but_nccl_error_does_not \

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from keepstep.errors import StepInterrupted
+from keepstep.worker.process.cuda_graphs import is_capturing
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -35,8 +36,15 @@ class StepStatus(Protocol):
 
 
 def interrupt_if_aborted(groups: StepStatus) -> None:
-    """Raise StepInterrupted if called on the main thread in an aborted step."""
-    if groups.in_aborted_step and threading.current_thread() is threading.main_thread():
+    """Raise StepInterrupted if called on the main thread in an aborted step.
+
+    The capture of a CUDA graph runs to its end, or the script would keep a graph that lacks the remaining kernels.
+    """
+    if (
+        groups.in_aborted_step
+        and threading.current_thread() is threading.main_thread()
+        and not is_capturing()
+    ):
         raise StepInterrupted("the job is recovering; this step is aborted")
 
 
@@ -61,13 +69,20 @@ def run_always_call_hooks(interruption: StepInterrupted) -> None:
                     hook(module, names["args"], *more, names["result"])
 
 
-def install_backward_hooks(parameters: Iterable[Tensor], groups: StepStatus) -> None:
+def install_backward_hooks(
+    parameters: Iterable[Tensor], groups: StepStatus, on_captured: Callable[[], None]
+) -> None:
     """Make backward check for an aborted step at up to MAX_BACKWARD_HOOKS evenly spaced parameters.
 
     DTensors are skipped, because each of their layers runs a collective anyway.
+
+    Args:
+        on_captured: Called if the backward pass is being captured in a CUDA graph.
     """
 
-    def arrived(_: Tensor) -> None:
+    def arrived(parameter: Tensor) -> None:
+        if parameter.is_cuda and is_capturing():
+            on_captured()
         if groups.aborted:
             interrupt_if_aborted(groups)
 

@@ -20,6 +20,7 @@ from keepstep.model_aware.collectives.interrupt import install_backward_hooks
 from keepstep.model_aware.loaders.cuda_prefetch import BufferPrefetch
 from keepstep.model_aware.loop.scalers import Scalers
 from keepstep.model_aware.loop.step_hooks import BarrierHook
+from keepstep.model_aware.loop.unmanaged import CAPTURED_UPDATE
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.recovery.recovery import RecoveryOutcome
@@ -33,6 +34,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.tensors.device_budget import budget_of
@@ -90,7 +92,9 @@ class CommitBarrier:
         self.hook = BarrierHook(self._before_update, self._unrestorable_tensors, self._after_late_hooks)
         self.scalers = Scalers(session.protected)
         self.scalers.install(lambda: loop.in_block, self.reach, session.unsupported)
-        install_backward_hooks(session.protected.parameters().values(), session.groups)
+        install_backward_hooks(
+            session.protected.parameters().values(), session.groups, recorder.gradients.note_captured_backward
+        )
         reject_late_backward(
             session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
         )
@@ -131,7 +135,7 @@ class CommitBarrier:
         return args, {**kwargs, "closure": wrapped}
 
     def _after_late_hooks(self, optimizer: torch.optim.Optimizer) -> None:
-        if self._loop.in_block and self.passed:
+        if self._loop.in_block and self.passed and not is_capturing():
             self._mirror.before_optimizer(optimizer)
 
     def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
@@ -171,6 +175,10 @@ class CommitBarrier:
         For a barrier after the last step, `final_barriers` is the number of such barriers including this one.
         `optimizer` is the one that is about to update, if any.
         """
+        if self._session.device_type == "cuda" and is_capturing():
+            if not self.passed:
+                raise UsageError(CAPTURED_UPDATE)  # the barrier would have to wait for the GPU
+            return  # a mirror finds the writes of a later optimizer's replays by their checksums
         if self.passed:  # a wrapped optimizer, or a later optimizer in the same block
             if optimizer is not None and optimizer is not self._logged:
                 self._mirror.before_optimizer(optimizer)

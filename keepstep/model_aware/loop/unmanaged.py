@@ -19,6 +19,7 @@ from keepstep.core.job.protection.self_checks import LOOP
 from keepstep.model_aware.parallel import resets
 from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.session.reports import ReportWriter
 
 if TYPE_CHECKING:
@@ -31,6 +32,10 @@ OUTSIDE_LOOP = "optimizer.step() was called outside run.steps(); only updates in
 UNDER_JOIN = (
     "run.steps() is inside join(), where ranks may make different numbers of updates; "
     "for protection, give every rank the same number of batches and remove join()"
+)
+CAPTURED_UPDATE = (
+    "optimizer.step() is captured in a CUDA graph, whose replays run.steps() can neither count nor protect; "
+    "keep it outside the graph"
 )
 LONG_WARMUP = f"more than {MAX_WARMUP_UPDATES} updates were made before run.steps(); move them into the loop"
 
@@ -64,6 +69,7 @@ class UnmanagedUpdates:
         self._reports = reports
         self._by_optimizer: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self.count = 0
+        self._has_captured_update = False
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
     def unsupported_reason(self) -> str | None:
@@ -72,6 +78,8 @@ class UnmanagedUpdates:
             return None
         if _open_joins and self._session.world_size > 1:
             return UNDER_JOIN
+        if self._has_captured_update:
+            return CAPTURED_UPDATE
         return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.unsupported_reason()
 
     def start_unprotected_loop(self, reason: str) -> None:
@@ -93,6 +101,9 @@ class UnmanagedUpdates:
         if not session.live or session.groups.forked or _initializes_state():
             return
         session.checks.failed(LOOP, OUTSIDE_LOOP, self.count)
+        if is_capturing():
+            self._has_captured_update = True
+            return
         if self._reports.waiting and session.rank is not None:
             self._reports.flush(session.rank, self.count, session.generation_number)
         # Several optimizers that step in each iteration make one update.

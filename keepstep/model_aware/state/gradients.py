@@ -13,10 +13,15 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from keepstep.errors import ProtectionError
 from keepstep.worker.tensors.device_budget import budgeted_copy
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 
 SUFFIX = "/grad"
+CAPTURED_BACKWARD = (
+    "the interrupted step has captured backward() in a CUDA graph, and a retry would discard the gradients "
+    "that this graph writes. Capture it before run.steps()."
+)
 
 
 def gradients_of(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -65,6 +70,7 @@ class GradientSnapshot:
 
     def __init__(self) -> None:
         self.reused = False
+        self._is_captured = False  # in this step
         self._found: dict[int, weakref.ref[Tensor]] = {}  # by the parameter's position
         self._copies: dict[int, _GradientCopy] = {}
 
@@ -72,6 +78,7 @@ class GradientSnapshot:
         """Record the gradients at the start of a step."""
         found = {at: one.grad for at, one in enumerate(parameters) if one.grad is not None}
         self._found, self._copies = {}, {}
+        self._is_captured = False
         if self.reused:
             self._copies = {at: _GradientCopy(gradient) for at, gradient in found.items()}
         elif found:
@@ -83,11 +90,18 @@ class GradientSnapshot:
             if (gradient := parameters[at].grad) is not None and gradient is old():
                 self.reused = True
 
+    def note_captured_backward(self) -> None:
+        """Keep the gradients from now on, because each replay of the CUDA graph writes to their memory."""
+        self.reused = True
+        self._is_captured = True
+
     def rollback(self, parameters: Sequence[Tensor]) -> None:
-        """Restore the gradients before a retry."""
+        """Restore the gradients before a retry. Raises ProtectionError if that would break a CUDA graph."""
         for at, parameter in enumerate(parameters):
             copy = self._copies.get(at)
             if copy is None:
+                if self._is_captured and parameter.grad is not None:
+                    raise ProtectionError(CAPTURED_BACKWARD)
                 parameter.grad = None  # zeroing would turn -0.0 into 0.0
             elif parameter.grad is None or not copy.fits(parameter.grad):
                 parameter.grad = copy.new_gradient()

@@ -40,6 +40,7 @@ from keepstep.transparent.takeover.migration import TransparentMigrationSource
 from keepstep.transparent.takeover.survivors import SurvivorExchange
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery import device_transfer
@@ -108,7 +109,7 @@ class RecoveryThread:
         session = self._session
         try:
             if self._device is not None:
-                torch.cuda.set_device(self._device)
+                select_gpu(self._device)
             while True:
                 self._execute(session.next_action())
         except Released:

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout, has_storage
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors import fingerprint
 from keepstep.worker.tensors.tensors import local_tensor
@@ -37,7 +38,7 @@ class CallRecorder:
         hooked_step = sys._getframe(1)
         callers = traceback.walk_stack(hooked_step.f_back)
         is_inner_optimizer = any(caller.f_code is hooked_step.f_code for caller, _ in callers)
-        if is_inner_optimizer or not dist.is_initialized():
+        if is_inner_optimizer or not dist.is_initialized() or is_capturing():
             return
         self._rank = dist.get_rank()
         self._tensors = named_tensors(optimizer)

@@ -24,6 +24,7 @@ from keepstep.transparent.tensors.serving.served_state import (
 from keepstep.transparent.tensors.serving.source import TensorSource
 from keepstep.transparent.tensors.storages import memory
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
@@ -125,6 +126,7 @@ class StateServing:
             layout is None
             or self._capturer.current is not None
             or threading.current_thread() is not threading.main_thread()
+            or is_capturing()
         ):
             return
         if on_device := {id(region.storage) for region in layout.regions if not region.data.is_cpu}:

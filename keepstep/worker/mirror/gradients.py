@@ -121,6 +121,9 @@ class GradientLog:
         )
 
     def _accumulated(self, name: str, parameter: Tensor) -> None:
+        # A copy would enter the graph. Replays run no hooks, so `finish` finds their gradients unsent or changed.
+        if parameter.is_cuda and torch.cuda.is_current_stream_capturing():
+            return
         with self._lock:  # backward has a thread per device
             self._calls[name] += 1
             if self._open and self._calls[name] == self._last_calls.get(name):

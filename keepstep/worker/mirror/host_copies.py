@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from keepstep.worker.transfer.pinned import await_event, tolerate_graph_capture
+from keepstep.worker.process.cuda_graphs import select_gpu
+from keepstep.worker.transfer.pinned import await_event
 
 _POLL_LIMIT_S = 600.0  # after that, the work is left to the training thread
 
@@ -83,8 +84,7 @@ class AfterCopies:
     def _await_copies(self) -> None:
         try:
             for event in [copy.arrived for copy in self._copies if copy.arrived is not None]:
-                torch.cuda.set_device(event.device)  # a new thread would create a context on GPU 0
-                tolerate_graph_capture()
+                select_gpu(event.device)
                 await_event(event, _POLL_LIMIT_S, self.ended.is_set)
         except RuntimeError:  # a GPU's error persists, so `finish` gets it too
             return

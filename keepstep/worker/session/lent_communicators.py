@@ -14,6 +14,7 @@ import torch.distributed as dist
 from keepstep.errors import UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process.cuda_graphs import note_lent_communicator
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import connect_timeout_s
 
@@ -48,4 +49,5 @@ def lend_communicator(session: Session, group: dist.ProcessGroup, request: NcclR
         fabric.device = torch.device("cuda", torch.cuda.current_device())
     limit_s = connect_timeout_s(session, session.world_size)
     inner = fabric.add_group(store, name, ranks, group.rank(), limit_s, request._replace(is_blocking=True))
+    note_lent_communicator()
     return inner.communicator_handle()

@@ -60,6 +60,7 @@ from keepstep.worker.groups.status import GroupStatus
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.transport.client import MirrorClient
 from keepstep.worker.process.agent_client import AgentClient, Identity
+from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
 from keepstep.worker.process.error_classifier import shorten_error
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.peer_client import PeerDirectory
@@ -259,6 +260,7 @@ class Session:
         if not isinstance(fabric, NcclFabric) or fabric.device.index is None or self.groups.forked:
             return
         if torch.cuda.is_initialized() and not _is_capturing_graph(fabric.device):
+            tolerate_graph_capture()
             fabric.check_device()
 
     def _stop_masking_failures(self) -> None:

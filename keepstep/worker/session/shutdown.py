@@ -22,6 +22,7 @@ from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier, mode, script_runner
+from keepstep.worker.process.cuda_graphs import may_hold_communicators
 from keepstep.worker.process.error_origin import at_script_line, is_internal
 from keepstep.worker.process.exit_status import install_status_writer
 from keepstep.worker.process.storage_errors import storage_error
@@ -293,6 +294,7 @@ class ExitHooks:
             fabric = session.fabric
         if isinstance(fabric, NcclFabric) and self._progress.final_barriers and session.store is not None:
             limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
+            fabric.may_hold_unsent_data |= may_hold_communicators()  # replays launch collectives unseen
             fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
         if fabric is not None:
             fabric.abort()

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.process.devices import without_error_handling
 from keepstep.worker.process.torch_internals import HAS_NCCL2, RELEASE
 from keepstep.worker.transfer.errors import TransferError
@@ -34,7 +35,7 @@ class NcclLink:
         self._rank = rank
         self._wait = wait
         self._backend: Any = None
-        self._stream = torch.cuda.Stream(priority=-1)
+        self._stream = side_stream()
         self._in_flight: torch.Tensor | None = None  # kept allocated until NCCL is done with it
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # one at a time
         self._returned = threading.Event()
@@ -97,7 +98,7 @@ class NcclLink:
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
             try:
-                torch.cuda.set_device(self._stream.device)
+                select_gpu(self._stream.device)
                 torch.cuda.set_stream(self._stream)
                 call()
             except Exception as error:  # also those of the store

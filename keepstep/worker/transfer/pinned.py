@@ -6,9 +6,7 @@ Only memory copies run here, on a side stream. They need no kernel and no alloca
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
-import os
 import queue
 import time
 from collections import deque
@@ -17,6 +15,8 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 
 from keepstep import clock
+from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
+from keepstep.worker.process.cuda_graphs import tolerate_graph_capture as tolerate_graph_capture
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.transfer.protocol import CHUNK_BYTES
 
@@ -24,7 +24,6 @@ BUFFERS = 4
 _POLL_S = 0.00002
 _LONGEST_POLL_S = 0.001  # each poll takes the GIL from the training thread
 _STREAMED_BYTES = 4 << 20
-_CAPTURE_MODE_RELAXED = 2
 _READ_TIMEOUT_S = 4.0  # less than `StateServer.withdraw` waits for its readers
 _WRITE_TIMEOUT_S = 30.0
 
@@ -33,8 +32,7 @@ class _Pool:
     """The side stream and the pinned buffers of one device."""
 
     def __init__(self, device: torch.device) -> None:
-        # PyTorch reuses streams of equal priority, and NCCL's have normal priority by default.
-        self.stream = torch.cuda.Stream(device, priority=-1)
+        self.stream = side_stream(device)
         self._free: queue.SimpleQueue[torch.Tensor] = queue.SimpleQueue()
         self._failed = False
         for _ in range(BUFFERS):
@@ -55,7 +53,7 @@ class _Pool:
 
     def copy(self, target: torch.Tensor, source: torch.Tensor, deadline_s: float) -> None:
         try:
-            torch.cuda.set_device(self.stream.device)  # a new thread would create a context on GPU 0
+            select_gpu(self.stream.device)
             with torch.cuda.stream(self.stream):
                 target.copy_(source, non_blocking=True)
             done = self.stream.record_event()
@@ -177,10 +175,3 @@ def flat(buffer: Buffer) -> Buffer:
     if not buffer.nbytes:
         return memoryview(b"")
     return buffer.cast("B") if isinstance(buffer, memoryview) else buffer
-
-
-def tolerate_graph_capture() -> None:
-    """By default, an event query in this thread would invalidate a CUDA graph capture in any other."""
-    with contextlib.suppress(OSError, AttributeError):
-        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
-        ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD).cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))

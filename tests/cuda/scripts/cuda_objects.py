@@ -14,9 +14,6 @@ from tests.cuda.stub import control
 from tests.transparent.scripts.marks import mark
 
 STEPS, SLOW_STEP, CAPTURE_STEPS = 80, 70, (3, 9)
-torch._C._CUDAGraph.capture_begin = lambda *args, **kwargs: (
-    captures.append(None) and None
-)  # the stub has no graphs
 
 device = torch.device("cuda", 5 + int(os.environ["LOCAL_RANK"]))
 # The rewritten backend accepts only the GPU of LOCAL_RANK, unless it is given another.
@@ -35,7 +32,8 @@ def prefetch(step):
     return stream, batch
 
 
-events, captures, upcoming = [], [], prefetch(0)
+events = []
+upcoming = prefetch(0)
 for step in range(STEPS):
     if step == SLOW_STEP:
         mark("prefetching")
@@ -43,9 +41,8 @@ for step in range(STEPS):
     torch.cuda.current_stream(device).wait_stream(stream)
     events.append(torch.cuda.current_stream(device).record_event(torch.cuda.Event(enable_timing=True)))
     if step in CAPTURE_STEPS:
-        with torch.cuda.device(device):
-            graph = torch.cuda.CUDAGraph()
-        graph.capture_begin()
+        with torch.cuda.device(device), torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+            batch.sum()
         os.environ[f"KEEPSTEP_TEST_CAPTURED_{step}"] = "1"  # no snapshot holds such a variable
     (model(batch) - batch).square().mean().backward()
     upcoming = prefetch(step + 1)

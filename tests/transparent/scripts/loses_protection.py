@@ -8,7 +8,6 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -42,8 +41,8 @@ batches = iter(DataLoader(torch.randn(64, 256), batch_size=4, shuffle=True, num_
 
 
 def end_protection():
-    if options.reason == "graph":  # the stub cannot capture
-        with mock.patch("torch.cuda.is_current_stream_capturing", return_value=True):
+    if options.reason == "graph":
+        with torch.cuda.graph(torch.cuda.CUDAGraph()):
             dist.all_reduce(torch.ones(1, device="cuda"))
     elif rank == 1:
         with contextlib.suppress(RuntimeError):  # a CPU has none

@@ -174,7 +174,7 @@ class _Gradient:
     Attributes:
         stepped: Whether the update was its parameter's.
         missing: Zeros stand in for it.
-        overwritten: The script has read it after autograd had added to it.
+        overwritten: The script has read it after autograd had added to it, or in a CUDA graph.
         refused: The script has read it, and there was no memory for a copy.
         reference: Set until its first use. `torch.utils.swap_tensors` rejects tensors with weak references.
     """
@@ -410,7 +410,9 @@ class Gradients:
             if not read:
                 return
             self._learn(kept)
-            kept.overwritten = _version(gradient) != kept.version
+            # During a capture, a copy would enter the script's graph and hold nothing until a replay.
+            is_captured = gradient.is_cuda and torch.cuda.is_current_stream_capturing()
+            kept.overwritten = is_captured or _version(gradient) != kept.version
             if not (kept.overwritten or kept.missing):
                 kept.copy = _copy(gradient)
                 kept.refused = kept.copy is None and _dense(gradient) is not None

@@ -26,7 +26,7 @@ from keepstep.worker.session.recovery import device_transfer
 from keepstep.worker.session.recovery.state_server import start_state_server
 from keepstep.worker.tensors import serialization
 from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
-from keepstep.worker.transfer.pinned import Buffer, tolerate_graph_capture
+from keepstep.worker.transfer.pinned import Buffer
 from keepstep.worker.transfer.staging import outgoing
 
 if TYPE_CHECKING:
@@ -143,7 +143,6 @@ class TensorSource:
         with session.lock:
             generation, sources = session.machine.generation, session.machine.sources
         assert generation is not None
-        tolerate_graph_capture()
         for target in targets:
             if preferred_sources(generation, sources, target)[:1] != [session.worker]:
                 continue

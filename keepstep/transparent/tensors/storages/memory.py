@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from keepstep.inputs.host_memory import room_for_copies_bytes
+from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.tensors.device_budget import budget_of
@@ -354,13 +355,11 @@ class DeviceOrder:
             yield
             return
         device, event = self._marked
-        torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
+        select_gpu(device)
         stream = _side_stream(device)
         stream.wait_event(event)
         with torch.cuda.stream(stream):
             yield
 
 
-@functools.cache
-def _side_stream(device: int) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device, priority=-1)
+_side_stream = functools.cache(side_stream)

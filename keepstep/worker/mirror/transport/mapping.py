@@ -12,7 +12,7 @@ import torch
 from keepstep.wire.memory import mirror_memory
 from keepstep.wire.memory.mirror_memory import WINDOW_BYTES, RequestFile
 from keepstep.wire.mirrors import MirrorExtent, MirrorFile
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
+from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
 from keepstep.worker.transfer.same_host import addresses
 
 _CUDA_HOST_REGISTER_PORTABLE = 1

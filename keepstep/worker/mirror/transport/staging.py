@@ -18,9 +18,10 @@ from keepstep import clock
 from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, ROW_BYTES, BodyWriter, sum_columns
 from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
-from keepstep.worker.transfer.pinned import await_event, tolerate_graph_capture
+from keepstep.worker.transfer.pinned import await_event
 
 _COPY_TIMEOUT_S = 600.0  # the copy is queued behind the step's kernels and collectives
 _GRANULE_BYTES = 64 << 10
@@ -54,8 +55,7 @@ class Staged:
         if self.ready is None:
             target.write([self.header, *map(memory_of, self.sources)])
             return
-        torch.cuda.set_device(self.ready.device)  # a new thread would create a context on GPU 0
-        tolerate_graph_capture()
+        select_gpu(self.ready.device)
         if not self.ready.query():
             began_s = clock.running_s()
             await_event(self.ready, _COPY_TIMEOUT_S, lambda: self.abandoned)

@@ -22,6 +22,7 @@ from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.forwarding import ForwardingGroup
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
+from keepstep.worker.process.cuda_graphs import watch_captures
 from keepstep.worker.process.loader_processes import configure_multiprocessing
 from keepstep.worker.session.lent_communicators import lend_communicator
 from keepstep.worker.session.progress import LoopProgress
@@ -43,6 +44,7 @@ def start_session(
     session.on_device_error = exit_hooks.device_failed
     session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
     session.subscribe(CheckSpare, lambda _: spare_check.recheck())
+    watch_captures()
     session.start()
     StallWatch(session).start()
     session.link.send(ModeChosen(worker=session.worker, mode=mode))

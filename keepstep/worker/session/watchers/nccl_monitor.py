@@ -6,6 +6,8 @@ waited for a peer, so a device that is still busy afterwards is stuck, or in a v
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import os
 import threading
 import time
@@ -16,8 +18,13 @@ import torch
 from keepstep.exit_codes import EXIT_GPU_BUSY, EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process.cuda_graphs import (
+    between_captures,
+    may_hold_communicators,
+    select_gpu,
+    tolerate_graph_capture,
+)
 from keepstep.worker.session.timeouts import timeout_s
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -46,14 +53,15 @@ class Monitor:
 
     def run(self) -> None:
         session, fabric = self._session, self._fabric
-        tolerate_graph_capture()
         while not fabric.failure and not fabric.aborting.wait(INTERVAL_S):
             try:
                 fabric.collect_errors()
                 if any(group.setup_overdue_s() > SETUP_MARGIN_S for group in fabric.groups):
                     fabric.failure = fabric.failure or "the setup of an NCCL communicator timed out"
             except Exception as error:
+                tolerate_graph_capture()
                 fabric.fail(error)
+        tolerate_graph_capture()
         if not fabric.aborting.is_set():
             fabric.check_device()
             reason = fabric.failure.splitlines()[0][:200]
@@ -68,7 +76,26 @@ class Monitor:
         session, fabric = self._session, self._fabric
         while not fabric.may_abort():
             time.sleep(DEFERRED_POLL_S)
+        if may_hold_communicators():
+            # Such a job cannot recover, so the process is about to exit. An abort would wait for the script's
+            # graphs, and so would the groups' destructors.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(fabric.groups)))
+            return
+        if fabric.device.index is not None:
+            with contextlib.suppress(RuntimeError):  # the check after the abort reports a failed device
+                select_gpu(fabric.device)
         limit_s = timeout_s(session, "abort")
+        # An abort frees memory and ends with a wait for the whole device, either of which invalidates a capture.
+        is_exiting = not threading.main_thread().is_alive()  # a capture that is open now will never end
+        with between_captures(0.0 if is_exiting else limit_s) as has_capture_ended:
+            if not (has_capture_ended or is_exiting):
+                reason = f"the capture of a CUDA graph has delayed the abort of NCCL for {limit_s:g} s"
+                session.terminate(reason, status=EXIT_PEER_LOST)
+            self._abort_and_drain(limit_s)
+
+    def _abort_and_drain(self, limit_s: float) -> None:
+        session = self._session
+        fabric = self._fabric
         if not fabric.abort_communicators(limit_s, float(os.environ[SETUP_TIMEOUT])):
             if fabric.is_launching():
                 is_recovering = session.groups.aborted and not (session.groups.observing or session.released)

@@ -23,8 +23,8 @@ from keepstep.core.events import ScriptTimeoutsChanged
 from keepstep.wire.memory.shared_memory import Phase, RankWait, WaitsFor
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process.cuda_graphs import between_captures, select_gpu
 from keepstep.worker.session.timeouts import script_timeouts, timeout_s
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -34,11 +34,6 @@ _JOIN_S = 5.0
 FILL_QUEUE_AFTER_S = 5.0
 MAX_QUEUE_ENTRIES = 8192  # several times the length of CUDA's launch queue
 BLOCKED_LAUNCH_S = 0.02
-
-
-def _is_capturing(stream: Any) -> bool:
-    with torch.cuda.stream(stream):
-        return torch.cuda.is_current_stream_capturing()
 
 
 class _StreamProbe:
@@ -57,7 +52,9 @@ class _StreamProbe:
         if self._event is not None and not self._event.query():
             return True
         self._event = None
-        if not _is_capturing(stream) and not stream.query():
+        with between_captures(stream=stream) as may_query:
+            is_busy = may_query and not stream.query()
+        if is_busy:
             self._has_filled_queue = False
             self._start(self._record, stream)
         return False
@@ -80,30 +77,27 @@ class _StreamProbe:
         return True
 
     def _start(self, target: Callable[[Any], None], stream: Any) -> None:
-        self._recorder = threading.Thread(target=target, args=(stream,), name="keepstep-probe", daemon=True)
+        def run() -> None:
+            with contextlib.suppress(RuntimeError):  # the next query reports a failed device
+                select_gpu(stream.device)
+                with between_captures(stream=stream) as may_record:
+                    if may_record:
+                        target(stream)
+
+        self._recorder = threading.Thread(target=run, name="keepstep-probe", daemon=True)
         self._recorder.start()
 
     def _fill_queue(self, stream: Any) -> None:
-        tolerate_graph_capture()
-        with contextlib.suppress(RuntimeError):  # the next query reports a failed device
-            torch.cuda.set_device(stream.device)
-            torch.cuda.set_stream(stream)
-            filler = torch.cuda.Event()
-            for _ in range(MAX_QUEUE_ENTRIES):
-                if torch.cuda.is_current_stream_capturing():
-                    return
-                began_s = clock.running_s()
-                filler.record(stream)
-                if clock.running_s() - began_s >= BLOCKED_LAUNCH_S:
-                    self._has_advanced = True
-                    return
+        filler = torch.cuda.Event()
+        for _ in range(MAX_QUEUE_ENTRIES):
+            began_s = clock.running_s()
+            filler.record(stream)
+            if clock.running_s() - began_s >= BLOCKED_LAUNCH_S:
+                self._has_advanced = True
+                return
 
     def _record(self, stream: Any) -> None:
-        tolerate_graph_capture()
-        with contextlib.suppress(RuntimeError):  # the next query reports a failed device
-            torch.cuda.set_device(stream.device)
-            if not _is_capturing(stream):
-                self._event = stream.record_event()
+        self._event = stream.record_event()
 
     def close(self) -> None:
         if self._recorder is not None:
@@ -184,8 +178,7 @@ class StallWatch:
 
     def _waits_for(self, fabric: GlooFabric) -> WaitsFor:
         if isinstance(fabric, NcclFabric) and fabric.groups and fabric.device.index is not None:
-            tolerate_graph_capture()
-            torch.cuda.set_device(fabric.device)
+            select_gpu(fabric.device)
             if fabric.is_connecting():
                 return WaitsFor.PEERS
             if (on_gpu := self._wait_on_gpu(fabric)) is not None:
