@@ -76,7 +76,7 @@ def test_many_groups_in_model_aware_mode(stub: Lane) -> None:
 
 
 def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, tmp_path: Path) -> None:
-    job = JobDescription(SCRIPTS / "cuda_objects.py")
+    job = JobDescription(SCRIPTS / "cuda_objects.py", ranks=3)  # the victim and a survivor are not on GPU 0
     [incident] = check(tmp_path, job, [Drills(step=12), Kill(60, at="prefetching")]).incidents
     assert incident["bit_exact"] and "restarted_in_place" not in incident
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from datetime import timedelta
-from unittest import mock
 
 import pytest
 import torch
@@ -50,10 +49,8 @@ def capture_the_update() -> None:
         model(torch.ones(4, device="cuda")).sum().backward()
         optimizer.step()
     assert type(open) is not type(len)
-    torch.cuda.CUDAGraph.capture_end = lambda graph: None  # the stub cannot capture
-    with mock.patch("torch.cuda.is_current_stream_capturing", return_value=True):
+    with torch.cuda.graph(torch.cuda.CUDAGraph()):
         optimizer.step()
-    torch.cuda.CUDAGraph.capture_end(None)
     assert type(open) is type(len) and "add_" not in vars(torch.Tensor)
 
 
@@ -64,7 +61,7 @@ def test_hooks_are_removed_although_no_commit_point_follows_a_captured_update(st
 
 def lose_a_collective() -> None:
     model, optimizer = start_ddp()
-    with mock.patch("torch.cuda.is_current_stream_capturing", return_value=True):
+    with torch.cuda.graph(torch.cuda.CUDAGraph()):
         dist.all_reduce(torch.ones(1, device="cuda"))
     for step in range(6):
         if step == 4:

@@ -15,7 +15,7 @@ from tests.transparent.scripts.marks import mark
 
 STEPS, SLOW_STEP, CAPTURE_STEPS = 80, 70, (3, 9)
 
-device = torch.device("cuda", 5 + int(os.environ["LOCAL_RANK"]))
+device = torch.device("cuda", (1 + int(os.environ["LOCAL_RANK"])) % int(os.environ["WORLD_SIZE"]))
 # The rewritten backend accepts only the GPU of LOCAL_RANK, unless it is given another.
 dist.init_process_group("nccl", device_id=device if torch.__version__ >= "2.15" else None)
 torch.manual_seed(0)
