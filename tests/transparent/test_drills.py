@@ -59,6 +59,7 @@ NOT_DRILLED_HERE = {
     "corrupted.py": "corrupts a weight on purpose",
     "dated_checkpoints.py": "drilled in test_rotation.py",
     "debugged.py": "waits for input on purpose",
+    "descriptors.py": "drilled in test_descriptors.py",
     "drill_costs.py": "drilled in test_drill_costs.py",
     "drill_results.py": "fails its drills on purpose",
     "early_engine.py": "unprotected on purpose",

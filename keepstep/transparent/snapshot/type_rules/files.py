@@ -63,7 +63,7 @@ def _may_have_other_writers(descriptor: int) -> bool:
 
 def _writes_elsewhere(file: Any) -> bool:
     """Return whether a relative name now leads to another file, because the restore has changed the directory."""
-    if type(file.name) is int or os.path.isabs(file.name) or not file.writable():
+    if isinstance(file.name, int) or os.path.isabs(file.name) or not file.writable():
         return False
     try:
         return not os.path.samestat(os.stat(file.name), os.fstat(file.fileno()))
@@ -91,7 +91,7 @@ class _RawFiles(SnapshotRule):
         if descriptor < len(_STANDARD_STREAMS):
             return descriptor, obj.mode, None, False
         position = _position(obj)
-        if type(name) is int or not os.path.exists(name):
+        if isinstance(name, int) or not os.path.exists(name):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
         if not os.path.exists(name):
             raise UncopyableError("this open file has no name", _REOPEN_FIX)
@@ -107,7 +107,7 @@ class _RawFiles(SnapshotRule):
         name, mode, _, _ = state
         if existing is not None and not existing.closed and existing.mode == mode:
             own = existing.fileno() if type(name) is int else existing.name
-            if (own if type(own) is int else os.fspath(own)) == name and not _writes_elsewhere(existing):
+            if (own if isinstance(own, int) else os.fspath(own)) == name and not _writes_elsewhere(existing):
                 return existing
         if type(name) is int:
             return cls(name, mode, closefd=False)

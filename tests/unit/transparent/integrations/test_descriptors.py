@@ -1,0 +1,107 @@
+"""Snapshots restore the descriptors from `os.open`, or say why they cannot."""
+
+import copy
+import os
+import pickle
+import tempfile
+
+import pytest
+
+from keepstep.patching.patches import Patches
+from keepstep.transparent.integrations.descriptors import INTEGRATIONS
+from keepstep.transparent.snapshot import Heap, decode
+from tests.unit.transparent.snapshot.driver import InlineStorages
+
+
+@pytest.fixture(autouse=True)
+def _integration(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "first").write_text("0123456789")
+    (tmp_path / "second").write_text("abcdefghij")
+    (integration,) = INTEGRATIONS
+    integration.declare()
+    patches = Patches()
+    integration.adapters[0].install(os, patches)
+    yield
+    patches.remove()
+
+
+def capture_and_close(descriptor):
+    snapshot = Heap(InlineStorages(), isolated=True).capture((), descriptor)
+    assert not snapshot.problems
+    os.close(descriptor)
+    return snapshot
+
+
+def restore(snapshot):
+    """Return the descriptor, and why it is unverified. Another file has taken the lowest free number."""
+    heap = Heap(InlineStorages(), isolated=True)
+    with open("second"):
+        return heap.restore(decode(snapshot.pages), ()), heap.assumptions.unverified
+
+
+@pytest.mark.parametrize("name", ["first", "renamed"])
+def test_reading_continues_in_the_same_file(name):
+    descriptor = os.open("first", os.O_RDONLY)
+    os.read(descriptor, 3)
+    os.rename("first", name)
+    restored, unverified = restore(capture_and_close(descriptor))
+    with open(restored) as file:
+        assert (file.read(), unverified) == ("3456789", "")
+
+
+def test_written_file_is_not_truncated_again(tmp_path):
+    os.mkdir("logs")
+    folder, _ = restore(capture_and_close(os.open("logs", os.O_DIRECTORY)))
+    descriptor = os.open("new", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_TRUNC, dir_fd=folder)
+    os.close(folder)
+    os.write(descriptor, b"before ")
+    restored, _ = restore(capture_and_close(descriptor))
+    with open(restored, "w") as file:
+        file.write("after")
+    assert (tmp_path / "logs/new").read_text() == "before after"
+
+
+def test_closed_descriptor_does_not_get_the_next_file_with_its_number():
+    descriptor = os.open("first", os.O_RDONLY)
+    os.dup2(other := os.open("second", os.O_RDONLY), descriptor)
+    os.close(other)
+    restored, unverified = restore(capture_and_close(descriptor))
+    assert not unverified
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(restored)
+
+
+def test_file_that_is_gone_at_the_restore_is_reported():
+    snapshot = capture_and_close(os.open("first", os.O_RDONLY))
+    os.remove("first")
+    restored, unverified = restore(snapshot)
+    assert "first could not be opened again" in unverified
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(restored)
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "reason"),
+    [("pipe", 0, "pipe"), ("first", 0, "removed"), ("second", os.O_APPEND, "appends")],
+)
+def test_what_cannot_be_restored_exactly_is_an_omission(name, flags, reason):
+    os.mkfifo("pipe")
+    descriptor = os.open(name, os.O_RDWR | flags)
+    os.remove("first")
+    (omission,) = capture_and_close(descriptor).omissions
+    assert reason in omission
+
+
+def test_descriptor_is_printed_and_pickled_as_an_integer():
+    descriptor = os.open("first", os.O_RDONLY)
+    os.close(descriptor)
+    assert repr(descriptor) == str(int(descriptor))
+    assert b"keepstep" not in pickle.dumps(descriptor)
+    assert copy.deepcopy([descriptor])[0] is descriptor
+
+
+def test_standard_library_gets_plain_integers():
+    descriptor, _ = tempfile.mkstemp(dir=".")
+    os.close(descriptor)
+    assert type(descriptor) is int
