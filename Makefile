@@ -58,11 +58,11 @@ BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed
 
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
 # the imports and baseline runs of one pytest session.
-PLAIN_LANES := slow recovery cluster operations compat chaos transparent schedulers
+PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites schedulers
 # SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -80,6 +80,7 @@ SHARE_14 := test-schedulers test-slow
 SHARE_15 := test-wheel
 SHARE_16 := test-python-3.12
 SHARE_17 := test-python-3.13 test-python-3.14
+SHARE_18 := test-suites
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -114,6 +115,7 @@ help:
 	@echo "  make test-chaos        random and combined faults"
 	@echo "  make test-transparent  kill unmodified scripts and compare them with torchrun"
 	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, torchtitan, Muon and 8-bit optimizers"
+	@echo "  make test-suites       the tests of PyTorch, CPython and Accelerate inside jobs"
 	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
 	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
 	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
@@ -182,6 +184,9 @@ test-chaos: venv
 
 test-transparent: venv
 	$(call RUN_LANES,transparent,transparent,3)
+
+test-suites: venv
+	$(call RUN_LANES,suites,suites,3)
 
 test-schedulers: venv
 	$(call RUN_LANES,schedulers,schedulers,3)

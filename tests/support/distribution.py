@@ -13,6 +13,8 @@ import pytest
 # These have units of a minute or more. Unlisted paths run after FIRST and before QUICK.
 FIRST = (
     "tests/schedulers",
+    "tests/suites",
+    "tests/cuda/test_installed_suites.py",
     "tests/integration/recovery/test_failures.py",
     "tests/chaos",
     "tests/integration",

@@ -20,6 +20,7 @@ PATHS = {
     "chaos": ("chaos",),
     "transparent": ("transparent",),
     "stacks": ("stacks",),
+    "suites": ("suites",),
     "schedulers": ("schedulers",),
     "wheel": ("wheel",),
     "cuda": ("cuda",),

@@ -1,6 +1,6 @@
 """Skip tests that lack a system package, or fail them if the package is required.
 
-KEEPSTEP_TEST_NEEDS lists the required Debian packages, `kubernetes` for its control plane, and
+KEEPSTEP_TEST_NEEDS lists the required Debian packages, `kubernetes` for its control plane, `cpython-tests`, and
 `stored-checkpoints` for the Python and PyTorch that tests/compat was recorded with.
 `.ci/setup` installs them and sets it.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -134,6 +135,12 @@ def test_spare_reads_counts_without_waiting(wait_for_rank: mock.Mock) -> None:
     assert os.environ["SLURM_NNODES"] == "2"
     assert "SLURM_PROCID" in os.environ
     assert os.environ.get("JOB_COMPLETION_INDEX") is None
+    wait_for_rank.assert_not_called()
+
+
+def test_spare_starts_a_program_without_waiting(wait_for_rank: mock.Mock) -> None:
+    os.environ["LOCAL_RANK"] = "0"  # which a library's listing leaves out
+    subprocess.run(["/bin/true"], close_fds=False, check=True, timeout=60)  # passes os.environ to posix_spawn
     wait_for_rank.assert_not_called()
 
 

@@ -1,0 +1,1 @@
+"""Runs other projects' installed test suites inside transparent jobs, and compares with torchrun. See README.md."""
