@@ -23,6 +23,8 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py 
 	test_stub_nccl.py::test_blocking_and_errors test_stub_graphs.py::test_captured_collectives \
 	test_graphs.py::test_graph_with_collectives_trains_and_exits_as_under_torchrun \
 	test_graphs.py::test_captured_two_way_exchange_stays_grouped \
+	test_collective_programs.py::test_tracers_operators_and_rejected_calls \
+	test_collective_programs.py::test_job_with_kills test_collective_programs.py::test_unprotected_job \
 	test_nccl_setup.py::test_job_that_takes_a_communicator_trains_unprotected \
 	test_stalled_gpus.py::test_group_timeout_starts_a_recovery \
 	test_failures.py::test_cuda_error_replaces_the_worker_but_nccl_error_does_not \
@@ -30,6 +32,7 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py 
 	test_transparent.py::test_streams_events_and_graphs_on_a_gpu_that_is_never_selected
 # The unit tests of code that differs between PyTorch releases.
 TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_assumed \
+	tests/unit/transparent/collectives/test_interface.py \
 	tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/parallel/test_pipelines.py \
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py \
 	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners

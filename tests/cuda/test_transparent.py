@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from keepstep.patching.builtin_functions import unredirected
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build, control
 from tests.integration.agent.test_spare_forks import rejection_of_hook
@@ -103,7 +104,7 @@ def fail_communicator_while_a_peer_is_busy() -> None:
         work = dist.all_reduce(value := torch.ones(1, device="cuda"), async_op=True)
         if step == 5 and dist.get_rank() == 0:
             control.inject_nccl_error()
-            torch._C._cuda_synchronize()
+            unredirected(torch._C._cuda_synchronize)()
             assert woken.exists(), "the communicator was aborted too early"
         work.wait()
         assert value.item() == 2

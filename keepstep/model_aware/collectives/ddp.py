@@ -46,15 +46,15 @@ class ElasticBucketGroup(BucketGroup):
     def getRank(self) -> int:  # noqa: N802 - torch's name
         return self._elastic.getRank()  # a spare gets another rank after its warm-up
 
-    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        return self._elastic.collective(name, arguments, options)
+    def collective(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        return self._elastic.collective(name, arguments)
 
     def allreduce(self, tensors: Any, options: Any) -> Any:  # type: ignore[override]
         """All-reduce one bucket. Return the inner group's work, whose future fails if a peer is lost."""
         elastic = self._elastic
         registry = elastic.registry
         if not registry.open or (self.backend is None and not self._find_backend()):
-            return elastic.collective("allreduce", (tensors, options), {})
+            return elastic.collective("allreduce", (tensors, options))
         place = elastic.record_start(_ALLREDUCE, byte_count(tensors))
         try:
             work = self.backend.allreduce(tensors, options)
@@ -71,7 +71,7 @@ class ElasticBucketGroup(BucketGroup):
         if self.layout is not None:
             tensors[0].copy_(torch.tensor(self.layout[index]))
             return
-        self._elastic.collective("broadcast", (tensors, options), {}).wait()
+        self._elastic.collective("broadcast", (tensors, options)).wait()
         if self._elastic.registry.aborted:
             raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
 

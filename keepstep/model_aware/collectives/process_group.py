@@ -13,7 +13,6 @@ import ctypes
 import functools
 import hashlib
 import threading
-import time
 import warnings
 from contextvars import ContextVar
 from datetime import timedelta
@@ -46,7 +45,8 @@ from keepstep.wire.memory.flight_recorder import CODES, FIRST_P2P_CODE, GroupRec
 from keepstep.worker.groups import c10d_compat, fake_collectives
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest, names_in, nccl_name_among
 from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier
-from keepstep.worker.groups.cuda_group import NcclGroup
+from keepstep.worker.groups.call_forms import is_synchronous
+from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.forwarding import (
     BACKEND_NAME,
     IN_LOADER_WORKER,
@@ -54,9 +54,9 @@ from keepstep.worker.groups.forwarding import (
     register_backend,
 )
 from keepstep.worker.groups.p2p import wrap_p2p
+from keepstep.worker.groups.rejections import is_rejection
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
-from keepstep.worker.process import error_classifier
+from keepstep.worker.groups.work import POLL_INTERVAL, BatchWork, DoneWork, outputs_of
 
 MAX_ABORTED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
@@ -145,17 +145,20 @@ class ElasticGroup(ForwardingGroup):
     def abort(self) -> None:
         self.inner = None
 
-    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
-        work = self.barrier(dist.BarrierOptions())
-        if timeout is not None:
-            limit_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-            deadline_s = clock.running_s() + limit_s
-            while not (work.is_completed() or self.registry.aborted):
-                if clock.running_s() > deadline_s:
-                    raise RuntimeError(f"monitored_barrier: not all ranks arrived within {limit_s:g} s")
-                time.sleep(0.005)
+    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+        if not (self.registry.open or _is_background_thread()):
+            self._admit("barrier")  # unlike its messages, it shows that all ranks have left the loop
+        super().monitored_barrier(timeout, wait_all_ranks)
+
+    def ends_within(self, work: Any, timeout: timedelta) -> bool:
+        deadline_s = clock.running_s() + timeout.total_seconds()
+        while not (work.is_completed() or self.registry.aborted):
+            if clock.running_s() > deadline_s:
+                return False
+            with contextlib.suppress(RuntimeError):  # the last wait handles a failure
+                work.inner_work.wait(POLL_INTERVAL)
         work.wait()
+        return True
 
     def _end_coalescing(self, device: torch.device | None = None) -> BatchWork:
         calls, _ = self._batches.pop(threading.get_ident())
@@ -165,13 +168,13 @@ class ElasticGroup(ForwardingGroup):
 
     # ---- collective dispatch --------------------------------------------------------------------
 
-    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def collective(self, name: str, arguments: tuple[Any, ...]) -> Any:
         """Run collective `name` on the inner group, or fake it locally. In a step, a lost peer aborts the
         groups.
         """
         if self._batches and (batch := self._batches.get(threading.get_ident())):
             calls, count = batch
-            calls.append((name, arguments, options))
+            calls.append((name, arguments))
             return self._end_coalescing() if len(calls) == count else None
         registry = self.registry
         if (
@@ -179,9 +182,14 @@ class ElasticGroup(ForwardingGroup):
             and _is_background_thread()
             and not (registry.warming_up or registry.aborted)
         ):
-            return self._in_background(name, arguments, options)
+            return self._in_background(name, arguments)
         if not (registry.open or self._admit(name)) or self.inner is None:
             return self._slow_path(name, arguments)
+        on_gpu = False
+        if isinstance(self.inner, NcclGroup):
+            on_gpu = (tensor := first_tensor(arguments)) is not None and tensor.is_cuda
+            if not on_gpu and CODES.get(name, 0) < FIRST_P2P_CODE:
+                self._order_stream()
         replay_log = registry.replay_log
         code = CODES.get(name, 0)
         place = self.record_start(
@@ -189,13 +197,23 @@ class ElasticGroup(ForwardingGroup):
         )
         try:
             in_setup = replay_log is not None and not replay_log.setup_over
-            work = self._begin(name, with_aliased_outputs(arguments) if in_setup else arguments, options)
+            work = self._begin(name, with_aliased_outputs(arguments) if in_setup else arguments)
         except RuntimeError as error:
             return self.start_failed(name, arguments, place, error)
         entry = None if replay_log is None else replay_log.begin(self.key, name, outputs_of(name, arguments))
         operation = Operation(work, self, name, arguments, place, entry=entry)
         registry.track(operation)
-        return GuardedWork(operation, registry.waits, result_of(arguments))
+        handle = GuardedWork(operation, registry.waits, result_of(arguments))
+        if on_gpu and is_synchronous(arguments) and work.native is not None:  # that of a batch comes later
+            handle.wait()
+        return handle
+
+    def _order_stream(self) -> None:
+        """Wait for the group's NCCL collectives. Under torchrun, barriers and objects would follow them on NCCL."""
+        for operation in reversed(self.registry.outstanding.copy()):
+            if operation.is_device_collective_of(self):
+                operation.wait_for_result()
+                return
 
     def _admit(self, name: str) -> bool:
         """Return whether a collective may run outside a step or an aside. Raises UsageError."""
@@ -212,7 +230,7 @@ class ElasticGroup(ForwardingGroup):
             return False
         return not registry.aborted
 
-    def _in_background(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def _in_background(self, name: str, arguments: tuple[Any, ...]) -> Any:
         """Run a collective for a thread that the script started, such as an asynchronous checkpoint.
 
         No step waits for it, and the thread must handle its own failures.
@@ -221,15 +239,15 @@ class ElasticGroup(ForwardingGroup):
             raise UsageError(IN_LOADER_WORKER.format(name=name))
         if self.inner is None:
             raise ConnectionError(RECOVERING.format(name=name))
-        return BackgroundWork(self._begin(name, arguments, options), self, name, result_of(arguments))
+        return BackgroundWork(self._begin(name, arguments), self, name, result_of(arguments))
 
-    def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def _begin(self, name: str, arguments: tuple[Any, ...]) -> Any:
         """Start the operation on the inner group, and return a work that supports a timeout."""
         if CODES.get(name, 0) < FIRST_P2P_CODE:
-            return getattr(self.inner, name)(*arguments, **options)
+            return getattr(self.inner, name)(*arguments)
         if arguments[-1] == BARRIER_TAG:
             raise UsageError(f"{name}: tag {BARRIER_TAG} is reserved by Keepstep. Use a smaller one.")
-        work = getattr(self.inner, name)(*arguments, **options)
+        work = getattr(self.inner, name)(*arguments)
         return wrap_p2p(work) if isinstance(work, c10d.Work) else work  # GPU works need no wrapper
 
     def record_start(self, code: int, byte_count: int, peer: int = 0) -> int:
@@ -275,12 +293,19 @@ class ElasticGroup(ForwardingGroup):
         The error is raised instead if the job is only observed, or if the arguments were invalid, which no
         recovery would fix.
         """
-        if error_classifier.is_invalid_argument(error) and not self.registry.aborted:
+        if self.has_rejected(arguments, error):
             raise error
         self.registry.abort(f"{name} on ranks {self.ranks}: {_first_line(error)}")
         if self.registry.observing:
             raise error
         self._fake_aborted(name, arguments)
+
+    def has_rejected(self, arguments: tuple[Any, ...], error: Exception) -> bool:
+        """Return whether the arguments have caused a collective's error. They are empty once a stream has waited."""
+        if self.registry.aborted or isinstance(error, AbandonedError):
+            return False
+        tensor = first_tensor(arguments)
+        return tensor is not None and is_rejection(error, self.inner, on_gpu=tensor.is_cuda)
 
     def _fake_aborted(self, name: str, arguments: tuple[Any, ...]) -> None:
         registry = self.registry
@@ -343,6 +368,7 @@ def register(
 ) -> None:
     """Make torch build elastic groups for the backend name "keepstep". `backend` is the script's default."""
     default_nccl_name = nccl_name_among(names_in(backend)) or "nccl"
+    uses_nccl = "cuda" in devices
 
     def create(options: Any, backend_options: Any = None) -> ElasticGroup:
         group = ElasticGroup(
@@ -355,6 +381,7 @@ def register(
         group.nccl_request = NcclRequest.of(
             _named_nccl.get() or default_nccl_name, backend_options, options.timeout
         )
+        group.backend_name = "nccl" if uses_nccl else "gloo"
         registry.add(group)
         return group
 

@@ -12,13 +12,14 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
-from torch.distributed import Work
 
 from keepstep.model_aware.collectives.interrupt import StepStatus, interrupt_if_aborted
 from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.work import (
     ABORTED_POLL_INTERVAL,
     POLL_INTERVAL,
+    ScriptWork,
     WaitTimer,
     completed_future,
     flattened,
@@ -87,6 +88,8 @@ class OperationOwner(Protocol):
     def record_failure(self, position: int) -> None: ...
 
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None: ...
+
+    def has_rejected(self, arguments: tuple[Any, ...], error: Exception) -> bool: ...
 
     def save_in_replay_log(self, entry: LogEntry, name: str, arguments: tuple[Any, ...]) -> None: ...
 
@@ -157,6 +160,10 @@ class Operation:
             self.wait()
             interrupt_if_aborted(registry)
 
+    def is_device_collective_of(self, group: OperationOwner) -> bool:
+        """Return whether this is one of the NCCL collectives that `group` runs in order."""
+        return self._group is group and isinstance(self.work, DeviceWork) and not self.work.is_message
+
     def future(self) -> Any:
         """Return the inner group's future, or None if the caller must wait instead."""
         work = self.work
@@ -191,6 +198,8 @@ class Operation:
             work.wait()
         except Exception as error:
             self._group.record_failure(self._position)
+            if self._group.has_rejected(self._arguments, error):
+                return None  # the script gets the error when it waits
             return f"{self._name}: {error}"
         self.note_end()
         return None
@@ -212,12 +221,15 @@ class Operation:
             work.get_future().set_result(result_of(self._arguments))
 
 
-class BackgroundWork(Work):
+class BackgroundWork(ScriptWork):
     """A collective of a thread that the script started. `wait` raises ConnectionError on a failure."""
 
     def __init__(self, work: Any, group: OperationOwner, name: str, result: Any = None) -> None:
         super().__init__()
-        self._work, self._group, self._name, self._result = work, group, name, result
+        self._work = self.inner_work = work
+        self._group = group
+        self._name = name
+        self._result = result
 
     def wait(self, timeout: Any = None) -> bool:
         try:
@@ -242,12 +254,15 @@ class BackgroundWork(Work):
         return flattened(self._result)
 
 
-class GuardedWork(Work):
+class GuardedWork(ScriptWork):
     """The script's handle of a running collective. In a step, `wait()` aborts the groups instead of raising."""
 
     def __init__(self, operation: Operation, waits: WaitTimer, result: Any = None) -> None:
         super().__init__()
         self._operation = operation
+        self.inner_work = (
+            operation.work if isinstance(operation.work, ThreadedWork) else None
+        )  # of a gloo message
         self._waits = waits
         self._result = result
 
@@ -268,7 +283,10 @@ class GuardedWork(Work):
         return flattened(self._result)
 
     def is_success(self) -> bool:
-        return self._operation.failure() is None
+        work = self._operation.work
+        return self._operation.failure() is None and (
+            work is None or not work.is_completed() or work.is_success()
+        )
 
     def get_future(self) -> Any:
         """Return the inner group's own future, so that no Python runs on gloo's thread.

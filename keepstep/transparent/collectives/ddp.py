@@ -45,18 +45,18 @@ class LoggedBucketGroup(BucketGroup):
         self.has_reduced = False
         self._is_probing = False
 
-    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def collective(self, name: str, arguments: tuple[Any, ...]) -> Any:
         # The reducer expects its map of used parameters, which has integers, to be reduced in place.
         is_bucket = name == "allreduce" and arguments[0][0].is_floating_point()
         self.has_reduced = True
         mode = Mode.BUCKET if is_bucket else Mode.SINGLE
-        return self._group.issue(self._group, [(name, arguments, options)], mode)
+        return self._group.issue(self._group, [(name, arguments)], mode)
 
     def _fill_part(self, index: int, tensors: list[torch.Tensor], options: Any) -> None:
         if (known := self.layout or self.proposal) is not None:
             copy_all(tensors, [torch.tensor(known[index], dtype=tensors[0].dtype, device="cpu")])
         if self.layout is None and not self._is_probing:
-            self._group.collective("broadcast", (tensors, options), {}).wait()
+            self._group.collective("broadcast", (tensors, options)).wait()
 
     def _accept_layout(self, layout: BucketLayout) -> None:
         if self._is_probing:

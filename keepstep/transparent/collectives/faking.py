@@ -14,7 +14,7 @@ from keepstep.transparent.collectives.operations.results import WarmupResultCach
 from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all
 from keepstep.transparent.collectives.tap import Tap
 from keepstep.worker.groups import fake_collectives
-from keepstep.worker.groups.cuda_group import RawCall
+from keepstep.worker.groups.call_forms import RawCall
 from keepstep.worker.groups.work import DoneWork, flattened
 from keepstep.worker.process.error_origin import at_script_line
 
@@ -32,12 +32,12 @@ def fake_collective(
     group: LoggedGroup, raw: RawCall, mode: Mode, results: WarmupResultCache, tap: Tap | None
 ) -> DoneWork:
     """Fill the outputs from the tap, from the recorded results, or as if all peers were copies of this rank."""
-    name, arguments, options = raw
+    name, arguments = raw
     size = group.size()
     rank = group.getRank()
-    if not is_replayable(name, arguments):
+    if not is_replayable(name):
         return _FakedWork(flattened(arguments[:1]), (rank + 1) % size)
-    call = CollectiveCall(name, arguments, options, rank, nccl=group.spec.uses_nccl)
+    call = CollectiveCall(name, arguments, rank, nccl=group.spec.uses_nccl)
     if tap is not None and tap.answer(group.channel_of(call), name, call.sent, call.outputs):
         return DoneWork(call.outputs)
     key = None if mode is Mode.BUCKET else results.key(name, call.output_bytes)
@@ -59,8 +59,6 @@ def fake_collective(
             plain = call.arguments(
                 [tensor.data for tensor in call.outputs], [tensor.data for tensor in call.inputs]
             )
-            if call.in_place and isinstance(plain[0], Tensor):
-                plain[0] = [plain[0]]
             fake_collectives.fill_outputs(name, size, rank, plain)
     return DoneWork(call.outputs)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import functools
 import json
 import os
 from collections.abc import Callable
@@ -136,16 +135,13 @@ class GroupFactory:
     def _extend_synchronize(self) -> None:
         """Scripts rely on a device synchronization to complete collectives whose works they do not wait for."""
 
-        def extended(original: Callable[..., None]) -> Callable[..., None]:
-            @functools.wraps(original)
-            def synchronize(*arguments: Any, **options: Any) -> None:
-                self._issuer.wait_for_device()
-                original(*arguments, **options)
+        def synchronize(original: Callable[..., None], *arguments: Any) -> None:
+            self._issuer.wait_for_device()
+            original(*arguments)
 
-            return synchronize
-
-        torch_patches.assign(torch.cuda, "synchronize", extended(torch.cuda.synchronize))
-        torch_patches.assign(torch.accelerator, "synchronize", extended(torch.accelerator.synchronize))
+        # The script may have imported the public functions already.
+        for name in ("_cuda_synchronize", "_accelerator_synchronizeDevice"):
+            torch_patches.function(torch._C, name, synchronize)
 
     def _supports(self, backends: set[str]) -> bool:
         supported = SUPPORTED_BACKENDS if self._session.device_type == "cuda" else {"gloo"}

@@ -24,7 +24,7 @@ from keepstep.transparent.collectives.operations.calls import MESSAGES, CallSumm
 from keepstep.worker.groups import c10d_compat
 from keepstep.worker.groups.backend_names import NcclRequest, nccl_name_among
 from keepstep.worker.groups.barriers import BARRIER_TAG
-from keepstep.worker.groups.cuda_group import RawCall
+from keepstep.worker.groups.call_forms import RawCall
 from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup, register_backend
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.process.devices import default_gpu_index
@@ -72,15 +72,18 @@ class LoggedGroup(ForwardingGroup):
         super().__init__(options.group_id, options.group_rank, len(spec.ranks), options.store)
         self.spec = spec
         self.nccl_request = spec.nccl
+        self.has_only_nccl = False  # under torchrun, it would send objects by NCCL too
         self.issue = issue
         self._table = table
 
-    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def collective(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        if name == "barrier":
+            arguments = (self._on_cpu(arguments[0]),)
         if self._batches and (batch := self._batches.get(threading.get_ident())):
             calls, count = batch
-            calls.append((name, arguments, options))
+            calls.append((name, arguments))
             return self._end_coalescing() if len(calls) == count else None
-        return self.issue(self, [(name, arguments, options)], Mode.SINGLE)
+        return self.issue(self, [(name, arguments)], Mode.SINGLE)
 
     def channel_of(self, call: CallSummary) -> str:
         """Return the name of the call's channel. Raises if a message has an invalid peer or tag."""
@@ -107,23 +110,30 @@ class LoggedGroup(ForwardingGroup):
         calls, _ = self._batches.pop(threading.get_ident())
         return self.issue(self, calls, Mode.BATCH)
 
-    def barrier(self, *arguments: Any, **options: Any) -> Any:
-        """A gloo barrier, also in a group that uses NCCL."""
-        on_cpu, given = dist.BarrierOptions(), options.get("opts", *arguments[:1])
+    def _on_cpu(self, given: dist.BarrierOptions) -> dist.BarrierOptions:
+        """Return the options of a gloo barrier, also in a group that uses NCCL."""
+        on_cpu = dist.BarrierOptions()
         on_cpu.device = torch.device("cpu")
-        on_cpu.timeout = getattr(given, "timeout", on_cpu.timeout)
+        on_cpu.timeout = given.timeout
         if self.spec.uses_nccl:
-            on_cpu.device_ids = getattr(given, "device_ids", [])
-        return self.collective("barrier", (on_cpu,), {})
+            on_cpu.device_ids = given.device_ids
+        return on_cpu
 
-    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
-        if timeout is None:
-            self.barrier().wait()
-            return
-        options = dist.BarrierOptions()
-        options.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
-        self.barrier(options).wait(options.timeout)
+    def ends_within(self, work: Any, timeout: timedelta) -> bool:
+        try:
+            work.wait(timeout)
+        except RuntimeError:  # like gloo, this also counts a lost rank as late if the job is unprotected
+            return False
+        return True
+
+    def wait_at_least(self, work: Any, timeout: timedelta | None) -> None:
+        if timeout is not None and timeout.total_seconds() > self._table.timeout_s(self.spec.key):
+            work.wait(timeout)
+        else:
+            work.wait()
+
+    def note_timeout(self, reason: str) -> None:
+        self._table.on_timeout(self.spec, reason)
 
     def set_timeout(self, timeout: timedelta) -> None:
         self._table.timeouts_s[self.spec.key] = timeout.total_seconds()
@@ -152,14 +162,18 @@ class GroupTable:
     """The groups that a generation must connect. The first is the world, which the commit barrier needs too.
 
     A destroyed group stays until the next commit point, because a replacement will use it again.
+
+    Args:
+        on_timeout: Gets a group that a timeout has made unusable, and the error.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_timeout: Callable[[GroupSpec, str], None] = lambda spec, reason: None) -> None:
         self.specs: dict[str, GroupSpec] = {}
         self.established: frozenset[str] = frozenset()  # the groups that are older than the segment
         self.timeouts_s: dict[str, float] = {}
         self._counts: Counter[str] = Counter()  # groups ever created, by their ranks
         self._destroyed: set[str] = set()
+        self.on_timeout = on_timeout
 
     @property
     def world(self) -> GroupSpec | None:
@@ -269,6 +283,8 @@ def replace_backends(
         with guard():
             group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
         if isinstance(group, LoggedGroup):
+            group.backend_name = dist.Backend.backend_type_map[nccl_name or "gloo"].name.lower()
+            group.has_only_nccl = "gloo" not in names
             c10d._world.pg_map[group] = (backend, store)
             c10d._world.pg_backend_config[group] = str(config)
             binds_world = device is not None and group.spec.uses_nccl and not ranks

@@ -11,7 +11,6 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor
 
 from keepstep import clock
 from keepstep.errors import UsageError
@@ -21,7 +20,7 @@ from keepstep.transparent.collectives.connections.direct import DirectOperations
 from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.faking import fake_collective
-from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup, Mode
+from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.calls import (
     MESSAGES,
     CallSummary,
@@ -29,6 +28,7 @@ from keepstep.transparent.collectives.operations.calls import (
     is_replayable,
 )
 from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
+from keepstep.transparent.collectives.operations.ordering import PendingResults
 from keepstep.transparent.collectives.operations.results import Key, WarmupResultCache
 from keepstep.transparent.collectives.operations.routing import Router
 from keepstep.transparent.collectives.operations.scratch import Scratch, copy_all
@@ -36,13 +36,17 @@ from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.tap import Tap, Traffic
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.process.executor_tasks import SubmitSite, tasks
-from keepstep.worker.groups.cuda_group import NcclGroup, RawCall, first_tensor
+from keepstep.wire.memory.flight_recorder import group_label
+from keepstep.worker.groups.call_forms import UNSET_TIMEOUT, RawCall, is_synchronous
+from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattened
 from keepstep.worker.process import overhead
+from keepstep.worker.process.cuda_graphs import note_captured_collective
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
@@ -51,17 +55,19 @@ POLL_S = 0.05  # a failure does not notify the log's condition
 # No commit point clears the counts of an unprotected job, and a script may use a new tag in every step. A rank that
 # waits on a later channel for one that has exited is left to its group's timeout.
 MAX_COUNTED_CHANNELS = 1024
-_UNSET_TIMEOUT = torch.distributed.BarrierOptions().timeout
+_NATIVE: Any = torch._C._distributed_c10d
 _ON_CURRENT_STREAM = DoneWork([])
 
 IN_THREAD = (
     "it runs in a thread of the script, which a replay cannot order",
     "Call it in the main thread, or on CPU tensors in a ThreadPoolExecutor task that ends before the next step.",
 )
-NOT_REPLAYABLE = (
-    "it has no fixed source, or passes tensors by keyword to the group",
-    "Use the functions of torch.distributed, and pass src= to recv().",
+NOT_REPLAYABLE = ("it has no fixed source", "Pass src= to recv().")
+UNUSUAL_TENSORS = (
+    "gloo would not treat a copy of its tensors in the same way",
+    "Pass contiguous tensors on one device, without quantization, and broadcast one at a time.",
 )
+TIMED_OUT = ("its timeout has expired, so it cannot be used again", "Raise the timeout.")
 CAPTURED = (
     "it is captured in a CUDA graph",
     "Keep collectives outside the graph.",
@@ -89,7 +95,7 @@ class Issuer:
         self._groups = session.groups
         self._segment = session.segment
         log = self.log = CollectiveLog()
-        self.table = GroupTable()
+        self.table = GroupTable(self.give_up_group)
         # Both the process and its record in shared memory hold them.
         self.results = WarmupResultCache(lambda: log.limit_bytes // 2)
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
@@ -98,6 +104,8 @@ class Issuer:
         self.direct = DirectOperations()
         self.routes: dict[str, DirectRoute] = {}
         self._unobserved: dict[object, tuple[str, DirectWork]] = {}  # with their channels
+        self._pending: dict[str, PendingResults] = {}  # by group
+        self._untracked_groups: set[str] = set()  # with NCCL collectives since protection has ended
         self.dispatcher: Dispatcher | None = None
         self.agreement: Agreement | None = None
         self.lasting_problems: dict[str, Problem] = {}
@@ -127,6 +135,7 @@ class Issuer:
         self.results.clear()
         self.router.clear()
         self.routes.clear()
+        self._pending.clear()
         self.is_replacement = False
         self.agreement = None
 
@@ -142,6 +151,14 @@ class Issuer:
         if (agreement := self.agreement) is None:
             return False
         return clock.running_s() - agreement.reached_s < timeout_s(self._session, "communicator")
+
+    def give_up_group(self, spec: GroupSpec, reason: str) -> None:
+        """Make a gloo group's pending and later operations raise, after a timeout. Call without the log's lock."""
+        problem = Problem(f"the process group of ranks {group_label(spec.ranks, 0)}", *TIMED_OUT)
+        self.lasting_problems["timeout"] = self.log.problems["timeout"] = problem
+        self.timed_out[spec.key] = reason
+        self._session.retries_exceptions = False
+        self.log.fail_pending(RuntimeError(reason), spec.key)
 
     def _can_retry(self) -> bool:
         """Return whether this rank could replay its segment without a restart, and has no save to repeat."""
@@ -168,14 +185,14 @@ class Issuer:
         if route is not None and (work := self._launch_on_route(route, calls[0], mode)) is not None:
             return work
         groups = self._groups
-        name, arguments, _ = calls[0]
+        name, arguments = calls[0]
         if groups.forked:
             raise UsageError(IN_LOADER_WORKER.format(name=name))
         sample = first_tensor(arguments)
-        if sample is not None and (sample.is_meta or isinstance(sample, FakeTensor)):
+        if sample is not None and sample.is_meta:
             return DoneWork(flattened(arguments[0]))
         if self.redirected and (run := self.redirected.get((threading.get_ident(), group.spec.key))):
-            return _one_work([run(name, *arguments, **options) for name, arguments, options in calls])
+            return _one_work([run(name, *arguments) for name, arguments in calls])
         if (task := tasks.current()) is not None:
             # This precedes the look at `is_in_segment`, so a commit point that ends the segment meanwhile sees it.
             task.site.communicates = True
@@ -188,22 +205,56 @@ class Issuer:
             raise RuntimeError(self.timed_out[group.spec.key])
         if name == "barrier" and group.spec.uses_nccl:
             self._before_device_barrier(group, arguments[0].device_ids)
+        elif group.has_only_nccl and sample is not None and sample.is_cpu and name not in MESSAGES:
+            self._wait_for_group(group.spec.key)
         if _this_thread.is_scripts:
             return self._issue_in_thread(group, calls, mode)
         groups.collectives += len(calls)
         self._segment.collectives = groups.collectives  # shows which rank is missing in a hang
         if sample is not None and sample.is_cuda and torch.cuda.is_current_stream_capturing():
+            note_captured_collective()
             self.lasting_problems["graph"] = Problem(name, *CAPTURED)
             return self._pass_through(group, calls, mode, CAPTURED)
-        if not all(is_replayable(*call[:2]) for call in calls):
+        if not all(is_replayable(name) for name, _ in calls):
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self.log.retains and self.agreement is None:
             return self._pass_through(group, calls, mode, None)
         parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
         names = [group.channel_of(call) for call in parsed]
-        if parsed[0].device.type == "cuda" and (link := self._direct_link(group, parsed, names, mode)):
-            return self._launch_direct(link, group, calls, parsed, names, mode)
+        if parsed[0].device.type == "cuda":
+            return self._issue_on_device(group, calls, parsed, names, mode)
+        if not all(call.fits_scratch for call in parsed):
+            work = self._pass_through(group, calls, mode, UNUSUAL_TENSORS)
+            self.results.unrecorded = Problem(at_script_line(name), *UNUSUAL_TENSORS)
+            return work
         return self._log_and_launch(group, parsed, names, mode)
+
+    def _issue_on_device(
+        self,
+        group: LoggedGroup,
+        raw: list[RawCall],
+        calls: list[CollectiveCall],
+        names: list[str],
+        mode: Mode,
+    ) -> Any:
+        """Start NCCL operations, logged or direct, after the group's logged ones whose memory they use."""
+        key = group.spec.key
+        pending = self._pending.get(key)
+        if pending is not None and (pending.latest.is_completed() or any(map(pending.overlaps, calls))):
+            self._wait_for_logged(key)
+        if link := self._direct_link(group, calls, names, mode):
+            return self._launch_direct(link, group, raw, calls, names, mode)
+        work = self._log_and_launch(group, calls, names, mode)
+        if is_synchronous(raw[-1][1]):
+            work.wait()
+        return work
+
+    def _wait_for_logged(self, key: str) -> None:
+        """Wait until the script's tensors have the results of a group's logged NCCL collectives."""
+        if (pending := self._pending.get(key)) is not None:
+            pending.latest.wait_quietly()
+            if not _this_thread.is_scripts:  # else the training thread may have added to it
+                self._pending.pop(key, None)
 
     def _issue_in_thread(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
         """Log the gloo collectives of this segment's thread pool tasks, and pass all others through.
@@ -214,9 +265,12 @@ class Issuer:
         task = tasks.current()
         is_awaited = task is not None and task.is_in_segment and task.site.allowance_s >= 0
         is_logging = self.log.retains or self.agreement is not None
-        if task and is_awaited and is_logging and all(is_replayable(*call[:2]) for call in calls):
+        if task and is_awaited and is_logging and all(is_replayable(name) for name, _ in calls):
             parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
-            if all(call.device.type == "cpu" and call.name not in MESSAGES for call in parsed):
+            if all(
+                call.device.type == "cpu" and call.name not in MESSAGES and call.fits_scratch
+                for call in parsed
+            ):
                 names = [group.channel_of(call) for call in parsed]
                 return self._log_and_launch(group, parsed, names, mode, task.site)
         return self._pass_through(group, calls, mode, IN_THREAD)
@@ -226,10 +280,19 @@ class Issuer:
         fabric = None if self.dispatcher is None else self.dispatcher.link.fabric
         if device_ids and isinstance(fabric, NcclFabric):
             fabric.device = torch.device("cuda", device_ids[0])
-        if torch.cuda.is_initialized():
-            self.wait_for_device(f"{group.spec.key}/cuda")
+        self._wait_for_group(group.spec.key)
         if has_current_context():
             torch.cuda.current_stream().synchronize()
+
+    def _wait_for_group(self, key: str) -> None:
+        """Order the current stream after a group's NCCL collectives, for a call that gloo runs in NCCL's place."""
+        if not torch.cuda.is_initialized() or _this_thread.is_scripts:
+            return
+        self.wait_for_device(f"{key}/cuda")
+        if key in self._untracked_groups and (dispatcher := self.dispatcher) is not None:
+            self._untracked_groups.discard(key)
+            if (inner := dispatcher.link.inners.get(key)) is not None:
+                inner.order_stream()
 
     def wait_for_device(self, channel: str | None = None) -> None:
         """Wait for the NCCL entries of one channel or all. No stream knows when their results will arrive.
@@ -305,9 +368,14 @@ class Issuer:
             recorder=link.recorders.get(key),
             hold_script=functools.partial(self._hold_script, link),
         )
-        if self.agreement is None and calls[0].name not in MESSAGES:
-            self.routes[key] = route
         observers: list[Callable[[], Any]] = []
+        is_message = calls[0].name in MESSAGES
+        if key not in self._pending:
+            if self.agreement is None and not is_message:
+                self.routes[key] = route
+        elif not (is_message and mode is not Mode.BATCH and route.inner.has_pair_communicators):
+            # Waiting for this call is waiting for the earlier ones on its communicator.
+            observers.append(functools.partial(self._wait_for_logged, key))
         for call in calls:
             if (result_key := None if mode is Mode.BUCKET else self._reserve(call)) is not None:
                 observers.append(functools.partial(self._record_outputs, result_key, call))
@@ -327,7 +395,10 @@ class Issuer:
         positions = [] if route.recorder is None else [call.enter(route.recorder) for call in calls]
         self.direct.add(route, work, calls[0].name, positions)
         outputs = [one for call in calls for one in (call.inputs if call.name == "send" else call.outputs)]
-        return self._observed_work(route, work, outputs, observers)
+        handle = self._observed_work(route, work, outputs, observers)
+        if observers and is_synchronous(raw[-1][1]):
+            handle.wait()
+        return handle
 
     def _launch_on_route(self, route: DirectRoute, raw: RawCall, mode: Mode) -> DirectWork | None:
         """Launch an ordinary NCCL collective by the short path, or return None for any other call.
@@ -335,7 +406,7 @@ class Issuer:
         A step may have thousands of these, so a test limits the number of function calls.
         """
         began_ns = time.monotonic_ns()
-        name, arguments, _ = raw
+        name, arguments = raw
         groups = self._groups
         if mode is Mode.BATCH or name in MESSAGES or self.tap is not None or not self.log.retains:
             return None
@@ -343,10 +414,10 @@ class Issuer:
             return None
         match arguments:
             case ([Tensor() as sample, *_] | (Tensor() as sample), _, *_) if name != "recv_anysource":
-                is_real = type(sample) is Tensor or not isinstance(sample, FakeTensor)
+                is_on_gpu = sample.is_cuda
             case _:
                 return None
-        if not (is_real and sample.is_cuda) or torch.cuda.is_current_stream_capturing():
+        if not is_on_gpu or torch.cuda.is_current_stream_capturing():
             return None
         call = CallSummary(name, arguments, nccl=True)
         groups.collectives += 1
@@ -431,6 +502,15 @@ class Issuer:
             raise RuntimeError(mismatch)
         if launches and dispatcher is not None:
             dispatcher.launch(entries)
+        for call, work in zip(calls, works, strict=True):
+            assert work is not None
+            if call.device.type == "cuda":
+                self._pending.setdefault(group.spec.key, PendingResults(work)).add(work, work.result())
+            if (
+                _NATIVE._allow_inflight_collective_as_graph_input()
+            ):  # a compiled graph will wait by the tensor
+                for output in work.result():
+                    _NATIVE._register_work(output, work)
         return _one_work(works)
 
     def _entry(
@@ -449,9 +529,11 @@ class Issuer:
             early_future=is_bucket or not on_device or call.name in MESSAGES,
             for_reducer=for_reducer,
         )
-        if call.name == "barrier":  # gloo's own timeout would run during a recovery
-            options = call.template[0]
-            work.timeout_s, options.timeout = max(0.0, options.timeout.total_seconds()), _UNSET_TIMEOUT
+        if call.name == "recv":
+            work.source = call.peer
+        elif call.options is not None and not on_device:  # gloo's own timeout would run during a recovery
+            work.timeout_s = max(0.0, call.options.timeout.total_seconds())
+            call.options.timeout = UNSET_TIMEOUT
         with log.lock:
             entry = LoggedCollective(
                 log.channel(name), group.spec.key, call, work, lends=lends, is_bucket=is_bucket, batch=batch
@@ -495,10 +577,17 @@ class Issuer:
         log, key = self.log, group.spec.key
         parsed = [
             CallSummary(name, arguments, nccl=group.spec.uses_nccl)
-            for name, arguments, _ in calls
-            if problem is None or (problem is not CAPTURED and is_replayable(name, arguments))
+            for name, arguments in calls
+            if problem is None or (problem is not CAPTURED and is_replayable(name))
         ]
+        is_on_device = problem is CAPTURED or (bool(parsed) and parsed[0].device.type == "cuda")
+        if is_on_device and key in self._pending:
+            self._wait_for_logged(key)
         with log.lock:
+            if is_on_device and problem is None:
+                self._untracked_groups.add(key)
+            elif is_on_device:
+                log.is_replayable = False  # a later logged collective would not wait for this one
             if problem is None and self.counts_unlogged:
                 for call in parsed:
                     channel = group.channel_of(call)
@@ -516,11 +605,14 @@ class Issuer:
             # PyTorch's C++ callers cannot take None from a group that is written in Python.
             return inner.launch_untracked(calls[0]) or _ON_CURRENT_STREAM
         if isinstance(inner, NcclGroup) and problem is CAPTURED:
-            inner = inner.unguarded
+            return inner.launch_captured(calls, grouped=mode is Mode.BATCH) or _ON_CURRENT_STREAM
         batched = isinstance(inner, NcclGroup) and mode is Mode.BATCH
         with inner.batch() if batched else contextlib.nullcontext():
-            works = [getattr(inner, name)(*arguments, **options) for name, arguments, options in calls]
+            works = [getattr(inner, name)(*arguments) for name, arguments in calls]
         if isinstance(works[-1], DeviceWork):
+            if is_synchronous(calls[-1][1]):
+                works[-1].block_stream()
+                return _ON_CURRENT_STREAM
             return works[-1].native or works[-1]  # without a native work, `wait` raises the launch's error
         return _one_work(works)
 

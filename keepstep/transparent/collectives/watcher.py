@@ -21,17 +21,16 @@ from keepstep.transparent.collectives.connections.timeouts import (
 )
 from keepstep.transparent.collectives.issuer import Issuer
 from keepstep.transparent.collectives.operations.log import FULL
-from keepstep.transparent.problems import RECORD_CHECK, Problem
+from keepstep.transparent.problems import RECORD_CHECK
 from keepstep.wire.memory.flight_recorder import group_label
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 WATCH_INTERVAL_S = 0.25
 JOIN_S = 5.0
 
-TIMED_OUT = ("its timeout has expired, so it cannot be used again", "Raise the timeout.")
 LATE_RANK = "a rank did not reach optimizer.step() within the process group's timeout of {limit_s:g} s. Raise the timeout."
 WAITS_ALONE = "the replacement took another path: it and the other ranks wait for each other"
 
@@ -96,6 +95,7 @@ class WaitWatcher:
             with contextlib.suppress(*LINK_ERRORS):
                 if was_found_misaligned(link):  # without the barrier at exit, a peer may simply have finished
                     self._on_misaligned()
+        tolerate_graph_capture()
         is_idle = not (self._log.pending or self._issuer.direct.poll(link))
         if is_idle and (self._ended.is_set() or self._log.in_setup):
             return False
@@ -104,10 +104,9 @@ class WaitWatcher:
 
     def _watch(self) -> None:
         session = self._session
-        if session.device_type == "cuda":
-            tolerate_graph_capture()
         errors = StoreErrorGuard(session, "ranks with different numbers of steps are not detected")
         while not self._closed.wait(WATCH_INTERVAL_S):
+            tolerate_graph_capture()
             if session.released and session.groups.aborted:
                 if self._issuer.direct.any_running:
                     session.terminate(
@@ -152,10 +151,7 @@ class WaitWatcher:
             session.link.deliver(failure)
             session.terminate(text, status=EXIT_FAILED)
         session.log(text)  # DDP reports the failure of a bucket in other words
-        self._issuer.lasting_problems["timeout"] = self._log.problems["timeout"] = Problem(group, *TIMED_OUT)
-        self._issuer.timed_out[spec.key] = text
-        session.retries_exceptions = False
-        self._log.fail_pending(RuntimeError(text), spec.key)
+        self._issuer.give_up_group(spec, text)
 
     def _on_misaligned(self) -> None:
         """During a replay, the likely cause is the replacement. Releasing the barrier would mismatch collectives."""

@@ -121,6 +121,7 @@ class CollectiveRecorder(Tap):
         self.kept_bytes = 0
         self.extra_s = 0.0
         self._limit_bytes = limit_bytes
+        self._without_result: dict[int, str] = {}  # operations, by the ids of their calls
         self._growth = GrowthCheck()
         self._clock = clock
         self.usual = usual
@@ -135,6 +136,7 @@ class CollectiveRecorder(Tap):
         call = DrilledCollective(channel, op, [])
         if self.failure is None:
             self.calls.append(call)
+            self._without_result[id(call)] = op
             with self._abandoning(op):
                 self._wait_for_gpu(inputs)
                 with self._clock.running():
@@ -142,7 +144,15 @@ class CollectiveRecorder(Tap):
                     call.inputs = _checksums(op, inputs)
         return lambda outputs: self._completed(call, outputs)
 
+    def why_unusable(self) -> str | None:
+        """Return why a drill could not play the recording. Call at a commit point."""
+        op = next(iter(self._without_result.copy().values()), None)
+        if self.failure is None and op is not None:
+            self.abandon(f"a call of {op} has no result, as after invalid arguments")
+        return self.failure
+
     def _completed(self, call: DrilledCollective, outputs: Sequence[Tensor]) -> None:
+        self._without_result.pop(id(call), None)
         if self.failure is None:
             with self._abandoning(call.op):
                 self._wait_for_gpu(outputs)

@@ -429,8 +429,8 @@ class DrillSource:
         elif rejection is not None:
             tap.abandon(rejection)
             self._offer(server, case.SEGMENTS, case.pack_refusal(first.state.step, rejection))
-        elif tap.failure is not None:
-            self._start_packing(server, self._fall_back(DrillScope.RESTORE, tap.failure), first, first, [])
+        elif (failure := tap.why_unusable()) is not None:
+            self._start_packing(server, self._fall_back(DrillScope.RESTORE, failure), first, first, [])
         elif tapped.awaited_kind is not None:
             self._misses += 1
             tap.abandon(case.MISSED)

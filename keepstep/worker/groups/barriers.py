@@ -100,6 +100,8 @@ class LocalBarrier:
 
 
 BARRIER_TAG = (1 << 31) - 1  # the largest tag that gloo accepts; scripts may use any other
+# This one is arbitrary, so that no script is likely to have a message of the same tag pending.
+MONITORED_BARRIER_TAG = 0x7D3A_91C5
 _CPU = torch.device("cpu")
 
 

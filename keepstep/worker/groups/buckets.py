@@ -26,6 +26,7 @@ class BucketGroup(ForwardingGroup):
 
     def __init__(self, group: ForwardingGroup) -> None:
         super().__init__(group.getGroupName(), group.getRank(), group.size())
+        self.backend_name = group.backend_name
         self.layout: BucketLayout | None = None
         self._parts: BucketLayout = []  # received so far in the current rebuild
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
@@ -19,8 +20,11 @@ class BackendView:
 
     supports_coalescing = supports_splitting = supports_shrinking = supports_time_estimate = False
 
-    def __init__(self, device: torch.device) -> None:
-        self._name = "nccl" if device.type == "cuda" else "gloo"
+    def __init__(self, group: Any, device: torch.device) -> None:
+        self._name = group.backend_name if device.type == "cuda" else "gloo"
+        self.rank = group.rank
+        self.size = group.size
+        self._set_default_timeout = group.set_timeout
 
     def name(self) -> str:
         return self._name
@@ -51,6 +55,8 @@ def install(group_type: type[Any]) -> None:
     @functools.wraps(barrier)
     def monitored_barrier(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> Any:
         if isinstance(resolved := group or dist.group.WORLD, group_type):
+            if isinstance(timeout, int | float):
+                timeout = timedelta(seconds=timeout)
             return resolved.monitored_barrier(timeout, wait_all_ranks)
         return barrier(group, timeout, wait_all_ranks)
 

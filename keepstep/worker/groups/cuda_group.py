@@ -24,11 +24,13 @@ from keepstep import clock
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import ProtectionError, UsageError
 from keepstep.worker.groups.backend_names import NcclRequest
+from keepstep.worker.groups.call_forms import RawCall, copy_of_options, is_synchronous
 from keepstep.worker.groups.cuda_work import Communicators, DeviceWork, PlainEvent, current_stream
 from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, set_backend_timeout
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.work import outputs_of
 from keepstep.worker.process.devices import without_error_handling
+from keepstep.worker.process.error_classifier import NCCL_FAULT_TEXT
 from keepstep.worker.process.forked_children import keep_in_forks
 
 CAPTURED = (
@@ -49,7 +51,10 @@ _CALLER_DEPTH = 8  # stack frames between a launch and the caller of the outer g
 
 # Waits until the given number of members has arrived at each key, for at most the given seconds.
 Meet = Callable[[Mapping[str, int], float], None]
-RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # a method of a process group, and its arguments
+
+
+class CommunicatorSetupError(RuntimeError):
+    """A communicator could not connect."""
 
 
 class NcclCall(NamedTuple):
@@ -57,7 +62,6 @@ class NcclCall(NamedTuple):
 
     name: str
     arguments: tuple[Any, ...]
-    options: dict[str, Any]
     work: DeviceWork
 
 
@@ -90,7 +94,7 @@ class NcclGroup:
         self._store = store
         self._meet = meet
         self._timeout = OPERATION_TIMEOUT
-        self._has_pair_communicators = True
+        self.has_pair_communicators = True
         self.backend: Any = None  # has the communicator of all ranks
         self.in_rendezvous = self.connecting = False
         self.needs_eager_setup = request.needs_eager_setup(gloo.size())
@@ -160,11 +164,6 @@ class NcclGroup:
         for backend in self.backends:
             set_backend_timeout(backend, timeout)
 
-    @property
-    def unguarded(self) -> dist.ProcessGroup:
-        """PyTorch's own group, whose works do not report an abort."""
-        return self._group
-
     def __getattr__(self, name: str) -> Any:
         return functools.partial(self._collective, name)
 
@@ -181,16 +180,24 @@ class NcclGroup:
 
     def create_communicator(self) -> None:
         """Create the communicator of all ranks, if necessary. Raises RuntimeError on a failure or an abort."""
+        if "communicator" not in self._connected:
+            self._send_to_self()
+
+    def order_stream(self) -> None:
+        """Make the current stream wait for the group's collectives, also for those whose handles are gone."""
         if "communicator" in self._connected:
-            return
+            self._send_to_self().block_stream()
+
+    def _send_to_self(self) -> DeviceWork:
         # A send to itself needs no matching operation: a peer's first call may be any collective.
         # `eager_connect_single_device` would also change which communicator unbatched sends use.
         rank, device = self.gloo.rank(), self._fabric.device
         self._setup_calls = [
-            NcclCall(name, ([torch.zeros(1, device=device)], rank, 0), {}, self._work_type(self._fabric))
+            NcclCall(name, ([torch.zeros(1, device=device)], rank, 0), self._work_type(self._fabric))
             for name in _MESSAGES
         ]
         self._connect_and_enqueue(self._setup_calls, grouped=True)
+        return self._setup_calls[-1].work
 
     def communicator_handle(self) -> int:
         """Create the communicator of all ranks, and return NCCL's handle once it is idle."""
@@ -209,11 +216,13 @@ class NcclGroup:
         A synchronous one runs on the current stream, as under torchrun. That stream must not be capturing.
         Raises RuntimeError on a failure or an abort.
         """
-        name, arguments, options = call
+        name, arguments = call
         fabric = self._fabric
         work: DeviceWork
         if name not in self._connected_operations:
-            work = self._collective(name, *arguments, **options)
+            work = self._collective(name, *arguments)
+            if is_synchronous(arguments):
+                work.block_stream()
             return work
         fabric.device = device
         work = self._work_type(fabric)
@@ -233,34 +242,53 @@ class NcclGroup:
 
     def launch_untracked(self, call: RawCall) -> Any:
         """Like `launch`, but return PyTorch's handle. The earlier backend has none for a synchronous operation."""
-        name, arguments, options = call
+        name, arguments = call
         if name not in self._connected_operations:
-            return self._collective(name, *arguments, **options).native
+            return self.launch(call, self._fabric.device).native
         self._fabric.may_hold_unsent_data = True
         with self._launching:
             self._fabric.check()
-            return getattr(self._group, name)(*arguments, **options)
+            return getattr(self._group, name)(*arguments)
 
     def launch_batch(self, calls: Sequence[RawCall]) -> DeviceWork:
         """Launch operations on CUDA tensors as one. Its handle reports a failure of the launch."""
         with self.batch():
-            works: list[DeviceWork] = [
-                self._collective(name, *arguments, **options) for name, arguments, options in calls
-            ]
+            works: list[DeviceWork] = [self._collective(name, *arguments) for name, arguments in calls]
         return works[-1]
 
-    def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
+    def launch_captured(self, calls: Sequence[RawCall], *, grouped: bool) -> Any:
+        """Add operations to the CUDA graph that the current stream captures, and return PyTorch's handle."""
+        if (tensor := first_tensor(calls)) is not None:
+            self._fabric.device = tensor.device
+        self._prepare_capture()
+        captured = [NcclCall(name, arguments, self._work_type(self._fabric)) for name, arguments in calls]
+        return self._enqueue_group(captured) if grouped else self._enqueue(captured[0])
+
+    def _prepare_capture(self) -> None:
+        """Do nothing: the earlier backend creates its communicator itself."""
+
+    def has_rejected(self, error: Exception) -> bool:
+        """Return whether a launch has raised `error` although nothing has failed."""
+        fabric = self._fabric
+        fabric.check_device()
+        fabric.collect_errors()
+        if fabric.failure or fabric.aborting.is_set():
+            return False
+        failures = (CommunicatorSetupError, ProtectionError, dist.DistNetworkError, torch.AcceleratorError)
+        return not (isinstance(error, failures) or NCCL_FAULT_TEXT.search(str(error)))
+
+    def _collective(self, name: str, *arguments: Any) -> Any:
         tensor = first_tensor(arguments)
         if tensor is None or not tensor.is_cuda:
-            return getattr(self.gloo, name)(*arguments, **options)
+            return getattr(self.gloo, name)(*arguments)
         if torch.cuda.is_current_stream_capturing():
             raise UsageError(CAPTURED)
         self._fabric.device = tensor.device
-        for given in (arguments[-1], *options.values()):
-            if hasattr(given, "asyncOp"):
-                given.asyncOp = True  # a synchronous collective returns no handle
+        if is_synchronous(arguments):  # such a collective would return no handle
+            arguments = (*arguments[:-1], copy_of_options(arguments[-1]))
+            arguments[-1].asyncOp = True
         try:
-            call = NcclCall(name, arguments, options, self._new_work(name, arguments, tensor))
+            call = NcclCall(name, arguments, self._new_work(name, arguments, tensor))
             if self._batch is None:
                 self._launch([call], grouped=False)
             else:
@@ -293,6 +321,10 @@ class NcclGroup:
             if launching := bool(calls):
                 self._launch(calls, grouped=True)
         except Exception as error:
+            if launching and self.has_rejected(error):
+                for call in calls:
+                    call.work.note_ordered(current_stream(self._fabric.device.index))
+                raise
             if calls:
                 self._fabric.fail(error)  # the handles of the batch report it
             if not (launching and isinstance(error, RuntimeError)):
@@ -323,6 +355,10 @@ class NcclGroup:
             try:
                 self._fabric.check()
                 native = self._enqueue_calls(calls, grouped=grouped)
+            except RuntimeError as error:
+                if may_connect and (isinstance(error, dist.DistError) or self.setup_overdue_s()):
+                    raise CommunicatorSetupError(str(error)) from None
+                raise
             finally:
                 self.connecting = False
         for call in calls:
@@ -335,14 +371,14 @@ class NcclGroup:
             self._fabric.on_setup(clock.running_s() - started_s)
 
     def _uses_pair_communicator(self, call: NcclCall, grouped: bool) -> bool:
-        return call.name in _MESSAGES and not grouped and self._has_pair_communicators
+        return call.name in _MESSAGES and not grouped and self.has_pair_communicators
 
     def _enqueue_calls(self, calls: list[NcclCall], *, grouped: bool) -> Any:
         """Launch the calls, and return PyTorch's handle. The caller holds `_launching`."""
         return self._enqueue_group(calls) if grouped else self._enqueue(calls[0])
 
     def _enqueue(self, call: NcclCall) -> Any:
-        return getattr(self._group, call.name)(*call.arguments, **call.options)
+        return getattr(self._group, call.name)(*call.arguments)
 
     def _enqueue_group(self, calls: list[NcclCall]) -> Any:
         self._group._start_coalescing(self._fabric.device)
@@ -396,7 +432,7 @@ class NcclGroup:
             self._meet(dict(connections), timeout_s)
             self._connected.update(key for key, _ in connections)
         except (ProtectionError, TimeoutError) as error:
-            raise RuntimeError(f"communicator setup: {error}") from None
+            raise CommunicatorSetupError(f"communicator setup: {error}") from None
         finally:
             self.in_rendezvous = False
 

@@ -31,7 +31,7 @@ import threading
 import time
 from array import array
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -50,6 +50,7 @@ OPERATION_TIMEOUT = timedelta(days=7)
 # By this time every live member has received the new generation.
 HOLD_S = 5.0
 POLL_S = 0.005
+_PROBE_TAG = 0x7D3A_91C6  # arbitrary, so that no script is likely to send a message with it
 _TCP_BYTE_COUNTS = slice(120, 136)  # tcpi_bytes_acked and tcpi_bytes_received in struct tcp_info
 
 
@@ -117,6 +118,22 @@ def set_backend_timeout(backend: Any, timeout: timedelta) -> None:
     # Older backends have only the private method. The rewritten NCCL backend has only the public one.
     setter = getattr(backend, "_set_default_timeout", None) or backend.set_timeout
     setter(timeout)
+
+
+def are_connected(group: dist.ProcessGroup, peers: Iterable[int]) -> bool:
+    """Return whether a gloo group's connections to `peers` have had no error. Does not wait for the peers.
+
+    gloo keeps a connection's first error, and raises it again when a receive is posted. These receives never end.
+    """
+    backend: Any = group._get_backend(torch.device("cpu"))
+    buffers = [torch.empty(1, device="cpu")]
+    try:
+        for peer in peers:
+            if peer != group.rank():
+                backend.recv(buffers, peer, _PROBE_TAG)
+    except RuntimeError:
+        return False
+    return True
 
 
 class GlooFabric:

@@ -26,10 +26,9 @@ import torch
 import torch.distributed as dist
 
 from keepstep.worker.groups.barriers import BARRIER_TAG
-from keepstep.worker.groups.gloo import OPERATION_TIMEOUT, GlooFabric, set_backend_timeout
+from keepstep.worker.groups.gloo import OPERATION_TIMEOUT, GlooFabric, are_connected, set_backend_timeout
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.work import outputs_of
-from keepstep.worker.process.error_classifier import REJECTED_CALL
 from keepstep.worker.process.error_origin import describe_setup_failure
 
 _CPU = torch.device("cpu")
@@ -162,6 +161,15 @@ class LateGlooGroup:
         if self._connected is not None:
             set_backend_timeout(self._connected._get_backend(_CPU), timeout)
 
+    def is_connected(self) -> bool:
+        """Return whether no connection that the group has used has failed."""
+        if self._failure is not None or self._fabric.is_aborted:
+            return False
+        own = self._connected
+        return are_connected(self._world, self._ranks) and (
+            own is None or are_connected(own, range(self.size()))
+        )
+
     # ---- messages -------------------------------------------------------------------------------
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work:
@@ -225,13 +233,7 @@ class LateGlooGroup:
             self.set_timeout(self._timeout)
         # After an abort, the script may use the tensors for something else.
         with self._fabric.unless_aborted(), torch.inference_mode(call.is_inference), torch.no_grad():
-            try:
-                native = getattr(self._connected, call.name)(*call.arguments, **call.options)
-            except Exception as error:
-                if call.name == "barrier":
-                    raise
-                # gloo only checks and queues the call here, so no recovery would help.
-                raise RuntimeError(f"{REJECTED_CALL}{error}") from None
+            native = getattr(self._connected, call.name)(*call.arguments, **call.options)
         ThreadedWork(functools.partial(call.work.follow, native)).start()
 
     def _pass_barrier(self) -> None:

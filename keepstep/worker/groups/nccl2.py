@@ -26,7 +26,7 @@ import torch.distributed as dist
 
 from keepstep import clock
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import Meet, NcclCall, NcclGroup
+from keepstep.worker.groups.cuda_group import CommunicatorSetupError, Meet, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.process.devices import without_error_handling
@@ -78,7 +78,7 @@ class Nccl2Group(NcclGroup):
         super().__init__(fabric, gloo, request, store, meet)
         # PyTorch's own wrapper for this name cannot be used. It names a pair's communicator by how many the
         # process has created so far, on which a survivor and a replacement disagree.
-        self._has_pair_communicators = request.name == "nccl-lazy"
+        self.has_pair_communicators = request.name == "nccl-lazy"
         self._pairs: dict[int, Any] = {}  # backends by peer
 
     def attach_backend(self) -> None:
@@ -95,10 +95,8 @@ class Nccl2Group(NcclGroup):
             options.config.blocking = 0
         return options
 
-    @property
-    def unguarded(self) -> dist.ProcessGroup:
+    def _prepare_capture(self) -> None:
         self.create_communicator()
-        return self._group
 
     def _enqueue_calls(self, calls: list[NcclCall], *, grouped: bool) -> Any:
         if self._uses_pair_communicator(calls[0], grouped):
@@ -160,7 +158,7 @@ class Nccl2Group(NcclGroup):
                 backend = dist.ProcessGroupNCCL2(store, rank, size, options, self._fabric.device)  # type: ignore[attr-defined]
             backend.set_timeout(self._timeout)
         except Exception as error:  # also those of the store
-            raise RuntimeError(describe_setup_failure(error)) from error
+            raise CommunicatorSetupError(describe_setup_failure(error)) from error
         return backend
 
     def keep_until_exit(self) -> None:

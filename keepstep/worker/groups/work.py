@@ -5,17 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.distributed import Work
 
-if TYPE_CHECKING:
-    pass
-
-
 POLL_INTERVAL = timedelta(seconds=0.05)
 ABORTED_POLL_INTERVAL = timedelta(seconds=0.005)
+_SUCCESS = 0  # of PyTorch's `WorkResult`
 
 
 def flattened(result: Any) -> list[torch.Tensor]:
@@ -65,7 +62,26 @@ class WaitTimer:
         return max(0, spent_ns - waited_ns)
 
 
-class DoneWork(Work):
+class ScriptWork(Work):
+    """The base of the handles that a script gets."""
+
+    def synchronize(self) -> None:
+        self.wait()
+
+    def block_current_stream(self) -> None:
+        self.wait()
+
+    def get_future_result(self) -> torch.futures.Future[Any]:
+        """Wait for the operation, and return a future of its success. Keepstep handles a failure itself."""
+        self.wait()
+        while not self.is_completed():
+            time.sleep(ABORTED_POLL_INTERVAL.total_seconds())
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(_SUCCESS)
+        return future
+
+
+class DoneWork(ScriptWork):
     """A collective that was faked locally, in a warm-up or an aborted step."""
 
     def __init__(self, result: Any) -> None:
@@ -89,7 +105,7 @@ class DoneWork(Work):
         return flattened(self._future.value())
 
 
-class BatchWork(Work):
+class BatchWork(ScriptWork):
     """The operations of one `batch_isend_irecv` or coalescing block."""
 
     def __init__(self, works: list[Any]) -> None:

@@ -23,16 +23,17 @@ BROKEN_DEVICE_TEXT = re.compile(
 # An index error in the script. Some PyTorch releases end every CUDA error with advice on "device-side assertions".
 DEVICE_ASSERT_TEXT = re.compile(r"device-side assert\b", re.I)
 OUT_OF_MEMORY_TEXT = re.compile(r"out of memory", re.I)  # the script's batch is too large
+# CUDA's errors 900 to 908: a call has broken the rules of a graph's capture.
+CAPTURE_TEXT = re.compile(r"CUDA error: .*captur(e|ing)")
 # What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
 AFTER_ABORT_TEXT = re.compile(r"device-side assert\b|illegal memory access|launch failure|peer", re.I)
 PEER_TEXT = re.compile(
     r"gloo.*(Connection closed by peer|Connection reset|Broken pipe|Read error|Write error|Socket closed|Timed out)",
     re.I | re.S,
 )
-# How gloo and c10d reject a collective's arguments. NCCL's backend raises ValueError or TypeError for most.
-ARGUMENT_TEXT = re.compile(
-    r"ProcessGroupGloo::\w+: (invalid|requires|unsupported|Incorrect)|Invalid scalar type|Cannot use ReduceOp"
-    r"|Split sizes doesn't match|Number of tensor splits|Tensor's dim 0 does not divide|Tensors must be contiguous"
+# `ncclGetErrorString` of the results that report a fault, and timeouts. PyTorch gives Python no result code.
+NCCL_FAULT_TEXT = re.compile(
+    r"unhandled (cuda|system) error|internal error|remote process exited|time(d )?out", re.I
 )
 
 # The source location and the generic advice that gloo adds to its errors.
@@ -52,15 +53,6 @@ def lost_peer(error: BaseException) -> str | None:
     if isinstance(error, RuntimeError) and PEER_TEXT.search(str(error)):
         return str(error).splitlines()[0][:200]
     return None
-
-
-# Marks the rejection of a call that was started late. A future may put its own text before it.
-REJECTED_CALL = "gloo has rejected the arguments: "
-
-
-def is_invalid_argument(error: BaseException) -> bool:
-    """Whether a collective failed because of what the script passed to it."""
-    return ARGUMENT_TEXT.match(str(error)) is not None or REJECTED_CALL in str(error)
 
 
 def is_hardware(error: BaseException) -> bool:
@@ -113,6 +105,6 @@ def _describes_hardware(error: RuntimeError | OSError) -> bool:
     if isinstance(error, OSError):
         return error.errno in HARDWARE_ERRNO
     text = str(error)
-    if OUT_OF_MEMORY_TEXT.search(text):
+    if OUT_OF_MEMORY_TEXT.search(text) or CAPTURE_TEXT.search(text):
         return False
     return bool(HARDWARE_TEXT.search(text) or BROKEN_DEVICE_TEXT.search(text))

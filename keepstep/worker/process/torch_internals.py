@@ -66,6 +66,12 @@ OPTIONAL_FEATURES = {
 # Dotted name -> the feature that needs it. A name that cannot be resolved is missing.
 INTERNALS: dict[str, str] = {
     "torch._C._current_graph_task_id": GROUPS,
+    "torch._C._dispatch_keys": GROUPS,
+    "torch._C._dispatch_keyset_full_after": GROUPS,
+    "torch._C._dispatch_tls_local_include_set": GROUPS,
+    "torch._C._DisableFuncTorch": GROUPS,
+    "torch._C._DisableTorchDispatch": GROUPS,
+    "torch._C.DispatchKeySet.raw_repr": GROUPS,
     f"{_DIST}.ProcessGroup": GROUPS,
     f"{_DIST}.ProcessGroup._register_backend": GROUPS,
     f"{_DIST}.ProcessGroup._set_default_backend": GROUPS,
@@ -149,6 +155,8 @@ INTERNALS: dict[str, str] = {
     "torch._C._set_conj": TRANSPARENT,
     "torch._C._set_neg": TRANSPARENT,
     "torch._C._autograd._get_sequence_nr": TRANSPARENT,
+    "torch._C._distributed_c10d._allow_inflight_collective_as_graph_input": TRANSPARENT,
+    "torch._C._distributed_c10d._register_work": TRANSPARENT,
     "torch._C._distributed_c10d._create_work_from_future": TRANSPARENT,
     "torch._C._dynamo.eval_frame.set_code_exec_strategy": TRANSPARENT,
     "torch._C._dynamo.eval_frame._FrameAction": TRANSPARENT,
@@ -161,7 +169,7 @@ INTERNALS: dict[str, str] = {
     "torch.Tensor._make_wrapper_subclass": TRANSPARENT,
     "torch.UntypedStorage._cdata": TRANSPARENT,
     "torch.accelerator.empty_cache": TRANSPARENT,
-    "torch.accelerator.synchronize": TRANSPARENT,
+    "torch._C._accelerator_synchronizeDevice": TRANSPARENT,
     "torch.cuda._exchange_device": TRANSPARENT,
     "torch.cuda._maybe_exchange_device": TRANSPARENT,
     "torch.cuda.CUDAGraph.capture_begin": TRANSPARENT,
@@ -194,6 +202,7 @@ HAS_NCCL2 = RELEASE >= (2, 15) and hasattr(torch.distributed, "ProcessGroupNCCL2
 if hasattr(torch.distributed, "ProcessGroupNCCL"):
     for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
         INTERNALS[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
+    INTERNALS["torch._C._cuda_synchronize"] = NCCL
     INTERNALS["torch._C._cuda_hasPrimaryContext"] = NCCL
     if RELEASE >= (2, 15):
         INTERNALS[f"{_DIST}.Backend._ensure_backend_registered"] = NCCL

@@ -16,7 +16,6 @@ import torch
 
 from keepstep import clock
 from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
-from keepstep.worker.process.cuda_graphs import tolerate_graph_capture as tolerate_graph_capture
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.transfer.protocol import CHUNK_BYTES
 

@@ -35,7 +35,7 @@ def block_connections():
     if dist.get_rank() == 0 and DEVICE == "cpu":
         gloo_sockets.drop_incoming()
     elif dist.get_rank() == 0:  # an operation that no peer matches, and that Keepstep does not see
-        gloo_sockets.own_fabric().groups[0].unguarded.broadcast(torch.zeros(1, device=DEVICE), 1)
+        gloo_sockets.own_fabric().groups[0]._group.broadcast(torch.zeros(1, device=DEVICE), 1)
 
 
 def occupy_gpu(tensor):

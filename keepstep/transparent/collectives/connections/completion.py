@@ -15,7 +15,7 @@ from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
 from keepstep.worker.groups.p2p import ThreadedWork
-from keepstep.worker.transfer.pinned import tolerate_graph_capture
+from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 
 OnEnd = Callable[[Exception | None], None]
 
@@ -94,10 +94,9 @@ class DeviceWatcher:
             self._changed.notify()
 
     def _run(self) -> None:
-        torch.cuda.set_device(self._fabric.device)
-        tolerate_graph_capture()
+        select_gpu(self._fabric.device)
         # The training stream may be busy with kernels that the result's copy must not wait for.
-        with torch.cuda.stream(torch.cuda.Stream(priority=-1)):
+        with torch.cuda.stream(side_stream()):
             while self._await_work():
                 if not self._poll():
                     time.sleep(poll_interval_s(self._busy_since_s))

@@ -17,7 +17,6 @@ from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from keepstep import clock
@@ -26,11 +25,11 @@ from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S
-from keepstep.worker.groups.work import completed_future
-from keepstep.worker.process import error_classifier
+from keepstep.worker.groups.operators import unobserved
+from keepstep.worker.groups.work import ScriptWork, completed_future
 
 
-class DirectWork(dist.Work):
+class DirectWork(ScriptWork):
     """The script's handle of a direct collective, or of a batch of them.
 
     Args:
@@ -88,14 +87,9 @@ class DirectWork(dist.Work):
 
     def _observe(self) -> None:
         observers, self._observers = self._observers, ()
-        for observer in observers:
-            observer()
-
-    def synchronize(self) -> None:
-        self.wait()
-
-    def block_current_stream(self) -> None:
-        self.wait()
+        with unobserved():
+            for observer in observers:
+                observer()
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +109,7 @@ class DirectRoute:
 
     def on_launch_error(self, error: RuntimeError) -> NoReturn:
         """Raise an error that the script's arguments have caused, and hold the script after any other."""
-        if error_classifier.is_invalid_argument(error):
+        if not self.link.is_broken and self.inner.has_rejected(error):
             raise error
         self.hold_script(error)
 

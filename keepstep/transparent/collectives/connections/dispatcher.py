@@ -30,10 +30,10 @@ from keepstep.transparent.collectives.operations.buckets import BucketResult
 from keepstep.transparent.collectives.operations.calls import MESSAGES
 from keepstep.transparent.collectives.operations.log import CollectiveLog, Finished, LoggedCollective
 from keepstep.transparent.collectives.operations.scratch import Scratch, adopt_all, copy_all
-from keepstep.transparent.problems import Problem
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.process import error_classifier
+from keepstep.worker.groups.rejections import is_rejection
+from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.device_budget import budget_of
 
@@ -49,7 +49,6 @@ class _Launch:
     entry: LoggedCollective
     name: str
     arguments: list[Any]
-    options: dict[str, Any]
     result: Scratch
     is_repeat: bool
     is_adopted: bool = False
@@ -137,6 +136,7 @@ class Dispatcher:
         except BaseException as error:
             with self._log.lock:
                 stuck = [entry for entry in reversed(entries) if not self._log.retract(entry)]
+                self._log.note_rejection()
             if isinstance(error, Exception):
                 self._end_unlaunched(stuck, error)
             raise
@@ -204,7 +204,7 @@ class Dispatcher:
                 self._log.lock.wait_for(functools.partial(self._is_decided, key))
             try:
                 if not link.is_closed and isinstance(link.fabric, NcclFabric):
-                    torch.cuda.set_device(link.fabric.device)
+                    select_gpu(link.fabric.device)
                     link.inners[key].create_communicator()
             except RuntimeError as error:
                 link.fail(f"creating a communicator: {error}")
@@ -219,8 +219,8 @@ class Dispatcher:
         if device.type != "cuda":
             yield
             return
-        torch.cuda.set_device(device)
-        self._stream = self._stream or torch.cuda.Stream(device)
+        select_gpu(device)
+        self._stream = self._stream or side_stream(device)
         with torch.cuda.stream(self._stream):
             for entry in entries:
                 entry.ready.wait(self._stream)
@@ -241,9 +241,9 @@ class Dispatcher:
         on_device = entries[0].call.device.type == "cuda"
         try:
             with inner.batch() if on_device and entries[0].batch is not None else contextlib.nullcontext():
-                works = [getattr(inner, one.name)(*one.arguments, **one.options) for one in launches]
+                works = [getattr(inner, one.name)(*one.arguments) for one in launches]
         except RuntimeError as error:
-            if not self._is_failure(launches[0], error, at_launch=True):
+            if not self._is_failure(launches[0], error):
                 raise
             link.fail(f"{launches[0].name}: {error}")
             if link.session.groups.observing:
@@ -287,7 +287,7 @@ class Dispatcher:
                 result.buffer.copy_(entry.result.buffer)
             options = dist.BroadcastOptions()
             options.rootRank = channels.group_ranks(entry.group).index(plan.holder)
-            return _Launch(entry, "broadcast", [[result.buffer], options], {}, result, is_repeat, True)
+            return _Launch(entry, "broadcast", [[result.buffer], options], result, is_repeat, True)
         sources = outputs if inputs is None else inputs.tensors
         if call.is_sparse:
             result = Scratch(None, [one.clone() for one in sources])
@@ -298,7 +298,7 @@ class Dispatcher:
             if is_host_receive or (call.in_place and (call.name != "broadcast" or call.is_source)):
                 copy_all(result.tensors, sources)
         arguments = call.arguments(result.tensors, () if inputs is None else inputs.tensors)
-        return _Launch(entry, call.name, arguments, call.options, result, is_repeat)
+        return _Launch(entry, call.name, arguments, result, is_repeat)
 
     def _take(self, entry: LoggedCollective, outputs: list[Tensor]) -> Scratch:
         """Return buffers for a result. If the GPU is full, those are the script's own `outputs`."""
@@ -311,19 +311,22 @@ class Dispatcher:
                 self._log.is_replayable = False
             return Scratch(as_bytes(outputs[0].detach()), [outputs[0].detach()])
 
-    def _is_failure(self, launch: _Launch, error: Exception, *, at_launch: bool) -> bool:
+    def _is_failure(self, launch: _Launch, error: Exception) -> bool:
         """Return whether a lost peer may have caused `error`, as opposed to the script's arguments."""
-        if not isinstance(error, RuntimeError) or error_classifier.is_invalid_argument(error):
+        if not isinstance(error, RuntimeError):
             return False
-        only_enqueues = launch.entry.call.device.type == "cpu" and launch.name not in (*MESSAGES, "barrier")
-        return not (at_launch and only_enqueues)
+        if self.link.is_broken or launch.is_repeat or launch.name == "barrier":
+            return True
+        entry = launch.entry
+        inner = self.link.inners.get(entry.group)
+        return not is_rejection(error, inner, on_gpu=entry.call.device.type == "cuda")
 
     # ---- completing -----------------------------------------------------------------------------
 
     def _end_unlaunched(self, entries: Sequence[LoggedCollective], error: Exception | None) -> None:
         """Complete sends that have arrived already, or entries whose arguments the backend has rejected."""
         if entries:
-            self._settle([_Launch(entry, "", [], {}, Scratch(None, []), False) for entry in entries], error)
+            self._settle([_Launch(entry, "", [], Scratch(None, []), False) for entry in entries], error)
 
     def _on_end(self, launches: list[_Launch], error: Exception | None) -> None:
         link = self.link
@@ -335,7 +338,7 @@ class Dispatcher:
         if not link.is_closed and (recorder := link.recorders.get(launches[0].entry.group)) is not None:
             for one in launches:
                 (recorder.ended if error is None else recorder.failed)(one.position)
-        if error is not None and self._is_failure(launches[0], error, at_launch=False):
+        if error is not None and self._is_failure(launches[0], error):
             link.fail(f"{launches[0].name} on {launches[0].entry.channel.name[:100]}: {error}")
             if not link.session.groups.observing:
                 return
@@ -375,8 +378,7 @@ class Dispatcher:
         if entry.completed_at is not None:  # a timeout has failed it during the delivery
             return
         if error is not None:
-            reason = f"it raised {type(error).__name__}, which a replay would not repeat"
-            self._log.problems["error"] = Problem(entry.call.name, reason, "Correct its arguments.")
+            self._log.note_rejection()
         finished.append((entry.work, error, launch.result.tensors if entry.lends else None))
         self._log.complete(entry, launch.result if error is None else None)
 

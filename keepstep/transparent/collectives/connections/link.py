@@ -77,7 +77,6 @@ class GenerationGroups:
         self.is_closed = False
         self.has_dispatched = False
         self._changed = changed
-        self._stores: list[AgentStore] = []
         self._native_timeouts_s: dict[str, float] = {}
         self._unlogged_positions: dict[str, list[int]] = {}  # by group, in its flight recorder
         # The session would close it at the next generation, when the training thread may still be inside.
@@ -114,15 +113,6 @@ class GenerationGroups:
                 self.fail(f"group {spec.key[:100]}: {describe_setup_failure(error)}")
 
         threading.Thread(target=connect, name="keepstep-connect", daemon=True).start()
-
-    def open_store(self) -> AgentStore:
-        """Return another connection to the store, for the script's own requests. Raises StoreAborted."""
-        store = AgentStore(f"g{self.generation.number}/")
-        with self._changed:
-            self._check_open()
-            self._stores.append(store)
-        store.connect(self.session.directory.dial_store(self.generation))
-        return store
 
     def _check_open(self) -> None:
         if self.is_closed:
@@ -221,12 +211,10 @@ class GenerationGroups:
     # ---- closing --------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Unblock the threads that use this generation's stores."""
+        """Unblock the threads that wait for this generation's groups."""
         with self._changed:
             self.is_closed = True
             self._changed.notify_all()
-        for store in self._stores:
-            store.close()
 
     def finish_abort(self) -> None:
         """Abort the communicators of a closed link. Call once all members have frozen their logs."""
@@ -243,7 +231,6 @@ class GenerationGroups:
     def release(self) -> None:
         """Free the inner groups of a closed link, once the replay that followed it has ended."""
         inners, self.inners, self._network_barrier = self.inners, {}, None
-        self.session.retired_stores.extend(self._stores)  # torch's C++ side may still hold them
         if self._local_barrier is not None:
             self._local_barrier.close()
         busy = {*self.operations.copy().values(), *self._unlogged_positions}  # nothing tells when those end

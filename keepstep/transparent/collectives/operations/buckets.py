@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from keepstep import gpu_waits
 from keepstep.inputs.host_memory import has_room_for_copies
+from keepstep.worker.process.cuda_graphs import select_gpu
 from keepstep.worker.tensors.checksums import as_bytes, word_sum
 
 
@@ -26,7 +26,7 @@ class BucketResult(NamedTuple):
 
     def is_intact(self) -> bool:
         """Return whether the bucket still holds the result."""
-        torch.cuda.set_device(self.data.device)  # a new thread would create a context on GPU 0
+        select_gpu(self.data.device)
         return bool(word_sum(self.data) == self.checksum)
 
     def to_host(self) -> Tensor | None:

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from keepstep.transparent.collectives.operations.scratch import Shape, buffer_bytes, shape_of
+from keepstep.transparent.collectives.operations.scratch import Shape, buffer_bytes, is_dense, shape_of
 from keepstep.wire.memory.flight_recorder import CODES, GroupRecorder
+from keepstep.worker.groups.call_forms import copy_of_options
 from keepstep.worker.groups.work import flattened
 
 # Larger all-gathers are repeated instead: their inputs are smaller than their results.
@@ -28,14 +29,15 @@ _ALL_GATHERS = frozenset(
         "allgather_into_tensor_coalesced",
     }
 )
-_POSITIONAL_ARGUMENTS = {"barrier": 0, "send": 3, "recv": 3, **dict.fromkeys(_IN_PLACE, 1)}
+# gloo copies the tensors of these by their indices, so their strides do not matter.
+_COPIED_BY_GLOO = _ALL_GATHERS | {"allreduce_coalesced"}
 _TENSOR = object()  # stands for a tensor in `CollectiveCall.template`
 _CPU = torch.device("cpu")
 
 
-def is_replayable(name: str, arguments: Sequence[Any]) -> bool:
-    """Return whether a call has a fixed peer, and passes its tensors by position as torch.distributed does."""
-    return name != "recv_anysource" and len(arguments) >= _POSITIONAL_ARGUMENTS.get(name, 2)
+def is_replayable(name: str) -> bool:
+    """Return whether a call has a fixed peer."""
+    return name != "recv_anysource"
 
 
 def _is_all_to_all(name: str) -> bool:
@@ -81,11 +83,11 @@ class CallSummary:
         self.name = name
         self.in_place = name in _IN_PLACE
         self.peer = self.tag = 0
-        first = flattened(arguments[0]) if arguments else []
+        first = flattened(arguments[0])
         self.outputs = self.inputs = first
         if name in MESSAGES:
-            self.peer = int(arguments[1])
-            self.tag = int(arguments[2])
+            self.peer = arguments[1]
+            self.tag = arguments[2]
             self.outputs = first if name == "recv" else []
             self.inputs = first if name == "send" else []
         elif not self.in_place and name != "barrier":
@@ -115,30 +117,48 @@ class CollectiveCall(CallSummary):
     Attributes:
         is_shared: All members get the same result, so any member that has it can provide it.
         is_source: This rank is the source of a broadcast.
+        options: A copy of the script's options. A send or a receive has none.
     """
 
-    __slots__ = ("_setting", "input_shapes", "is_shared", "is_source", "options", "output_shapes", "template")
+    __slots__ = ("input_shapes", "is_shared", "is_source", "options", "output_shapes", "template")
 
-    def __init__(
-        self, name: str, arguments: Sequence[Any], options: dict[str, Any], group_rank: int, *, nccl: bool
-    ) -> None:
+    def __init__(self, name: str, arguments: Sequence[Any], group_rank: int, *, nccl: bool) -> None:
         super().__init__(name, arguments, nccl=nccl)
-        self.options = options
         self.template = _without_tensors(arguments)
-        if name in MESSAGES:
-            self.template[1:3] = [self.peer, self.tag]  # PyTorch also accepts tensors for these
+        self.options: Any = None
+        if name not in MESSAGES:
+            self.options = self.template[-1] = copy_of_options(arguments[-1])
         self.output_shapes = self.describe_outputs()
         self.input_shapes = self.output_shapes if self.in_place else [shape_of(one) for one in self.inputs]
         if name in _ALL_GATHERS:
             self.is_shared = self.output_bytes <= MAX_SHARED_GATHER_BYTES
         else:
             self.is_shared = self.in_place and name != "reduce" and not self.is_sparse
-        self._setting = arguments[-1] if arguments else None
-        self.is_source = name == "broadcast" and self._root(options) == group_rank
+        self.is_source = name == "broadcast" and self.options.rootRank == group_rank
 
-    def _root(self, options: dict[str, Any]) -> object:
-        setting = options.get("opts", options.get("root", self._setting))
-        return setting if isinstance(setting, int) else getattr(setting, "rootRank", 0)
+    @property
+    def fits_scratch(self) -> bool:
+        """Whether the backend would treat scratch buffers exactly as it treats the script's tensors.
+
+        Depending on the operation, it rejects a tensor with other strides, or sends the bytes in memory order.
+        """
+        if self.is_sparse:
+            return self.device.type == "cpu"
+        if self.name == "broadcast" and len(self.outputs) != 1:
+            return False
+        tensors = self.outputs if self.in_place else [*self.outputs, *self.inputs]
+        ignores_strides = self.device.type == "cpu" and self.name in _COPIED_BY_GLOO
+        for tensor in tensors:
+            if (
+                tensor.is_quantized
+                or tensor.is_conj()
+                or tensor.is_neg()
+                or tensor.device != tensors[0].device
+            ):
+                return False
+            if not (ignores_strides or tensor.is_contiguous() or (self.in_place and is_dense(tensor))):
+                return False
+        return True
 
     @property
     def sent(self) -> list[Tensor]:
@@ -170,7 +190,12 @@ class CollectiveCall(CallSummary):
         shapes = self.input_shapes if name == "gather" else self.output_shapes
         if name == "reduce_scatter":
             shapes = self.input_shapes
-        reduction = getattr(getattr(self._setting, "reduceOp", None), "op", None)
+        reduction = getattr(getattr(self.options, "reduceOp", None), "op", None)
         dtypes = [one.dtype for one in shapes] if reduction is not None else None
-        detail = ([one.nbytes for one in shapes], dtypes, str(reduction), self._root(self.options))
+        detail = (
+            [one.nbytes for one in shapes],
+            dtypes,
+            str(reduction),
+            getattr(self.options, "rootRank", 0),
+        )
         return f"{name} of {sum(one.nbytes for one in shapes)} bytes", zlib.crc32(repr(detail).encode())

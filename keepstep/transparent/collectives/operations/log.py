@@ -182,6 +182,10 @@ class CollectiveLog:
         self.pending -= 1
         return True
 
+    def note_rejection(self) -> None:
+        """Note that the script gets an error from a collective. A replay would not repeat that, but a restart does."""
+        self.is_replayable = False
+
     def complete(self, entry: LoggedCollective, result: Scratch | None) -> None:
         """Mark a channel's next entry as complete, and keep what a replay needs."""
         channel = entry.channel

@@ -128,6 +128,7 @@ class WarmupResultCache:
         self._recorded, self._loaded, self._beyond_allowance = {}, {}, {}
         self._small_bytes = self._bulk_bytes = self._new_bytes = 0
         self._autograd_position = _autograd_position()
+        self.unrecorded: Problem | None = None  # why a collective of this segment has bypassed the cache
 
     def key(self, operation: str, size: int) -> Key | None:
         """Return the key of the caller's result of `size` bytes, or None if such results are not recorded."""
@@ -179,6 +180,8 @@ class WarmupResultCache:
 
     def serialize(self) -> tuple[bytes, Problem | None]:
         """Return the recorded results, and why a warm-up could not rely on them."""
+        if self.unrecorded is not None:
+            return b"", self.unrecorded
         incomplete = [site for site in self._sites.copy().values() if site.omitted]
         parameters = _parameter_storages() if incomplete or self._beyond_allowance else set()
         for site in incomplete:

@@ -37,6 +37,8 @@ class Router:
         is_unsafe = any(call.name in MESSAGES or call.has_computed_sizes for call in calls)
         if is_unsafe or not (log.is_replayable and self._is_replicated):
             return True
+        if not all(call.fits_scratch for call in calls):
+            return True
         budget_bytes = budget_of(calls[0].device).size_bytes
         if is_bucket:
             return calls[0].output_bytes > budget_bytes

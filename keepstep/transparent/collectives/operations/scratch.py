@@ -32,6 +32,11 @@ def shape_of(tensor: Tensor, *, keep_strides: bool = False) -> Shape:
     return Shape(tensor.shape, tensor.dtype, strides, tensor.nbytes)
 
 
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether the elements fill one range of memory, in any order of the dimensions."""
+    return torch.empty_like(tensor, device="meta").stride() == tensor.stride()
+
+
 def total_bytes(shapes: Sequence[Shape]) -> int:
     """Return the size of a buffer for tensors of `shapes`."""
     return shapes[0].nbytes if len(shapes) == 1 else sum(_padded(shape.nbytes) for shape in shapes)

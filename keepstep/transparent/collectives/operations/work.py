@@ -8,14 +8,14 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from types import FrameType
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from keepstep import clock
-from keepstep.worker.groups.work import WaitTimer
+from keepstep.worker.groups.work import ScriptWork, WaitTimer
 
 _TIMEOUT_POLL_S = 0.05
 # Their callbacks only convert the result, so it does not matter when they run.
@@ -23,7 +23,7 @@ _SIMPLE_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
 _state_lock = threading.Lock()
 
 
-class PendingWork(dist.Work):
+class PendingWork(ScriptWork):
     """Completes once the result is known to be valid, and has been copied to the script's tensors.
 
     Args:
@@ -34,6 +34,7 @@ class PendingWork(dist.Work):
 
     Attributes:
         timeout_s: The call's own timeout, which takes the place of its group's. 0 if it has none.
+        source: The sender's rank in the group, if this is a receive.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class PendingWork(dist.Work):
         self._early_future = early_future
         self._for_reducer = for_reducer
         self.timeout_s = 0.0
+        self.source: int | None = None
         self.is_awaited = self._done = False
         self._error: Exception | None = None
         self._future: torch.futures.Future[Any] | None = None
@@ -94,6 +96,14 @@ class PendingWork(dist.Work):
             raise self._error
         return True
 
+    def wait_quietly(self) -> None:
+        """Wait on behalf of a later collective. An error is left to the script's own wait for this one."""
+        try:
+            self.wait()
+        except Exception as error:
+            if error is not self._error:
+                raise
+
     def _wait_at_most(self, limit_s: float) -> None:
         deadline_s = clock.running_s() + limit_s
         while not self._running.acquire(timeout=min(limit_s, _TIMEOUT_POLL_S)):
@@ -105,10 +115,8 @@ class PendingWork(dist.Work):
 
     def get_future(self) -> torch.futures.Future[Any]:
         # NCCL runs a future's callbacks at once. Callbacks that start collectives rely on that for their order.
-        if not self._early_future:
-            caller = sys._getframe().f_back
-            if caller is None or caller.f_globals.get("__name__") != _SIMPLE_HOOKS:
-                self.wait()
+        if not (self._early_future or _is_for_simple_hook(sys._getframe().f_back)):
+            self.wait()
         with _state_lock:
             if self._future is not None:
                 return self._handed_out(self._future)
@@ -139,8 +147,14 @@ class PendingWork(dist.Work):
     def result(self) -> list[Tensor]:
         return self._outputs
 
-    def synchronize(self) -> None:
-        self.wait()
+    def _source_rank(self) -> int:
+        return super()._source_rank() if self.source is None else self.source
 
-    def block_current_stream(self) -> None:
-        self.wait()
+
+def _is_for_simple_hook(caller: FrameType | None) -> bool:
+    """Return whether a future goes from one of PyTorch's simple hooks to DDP, with no callback of the script's."""
+    if caller is None or caller.f_globals.get("__name__") != _SIMPLE_HOOKS:
+        return False
+    while caller is not None and caller.f_globals.get("__name__") == _SIMPLE_HOOKS:
+        caller = caller.f_back
+    return caller is None or caller.f_globals.get("__name__", "").startswith("torch.")

@@ -162,7 +162,7 @@ def test_invalid_arguments_raise_and_leave_the_group_usable(make_cluster):
 
 def test_wait_times_out_like_gloo(make_cluster):
     with pytest.raises(RuntimeError, match="timed out"):
-        make_cluster("aa").ranks[0].world.monitored_barrier(timedelta(seconds=0.05))
+        make_cluster("aa").ranks[0].world.barrier().wait(timedelta(seconds=0.05))
 
 
 @pytest.mark.slow

@@ -70,7 +70,9 @@ def rank(monkeypatch):
 
 
 def complete_collective(log):
-    call = CollectiveCall("allreduce", [[torch.zeros(1)]], {}, 0, nccl=False)
+    call = CollectiveCall(
+        "allreduce", [[torch.zeros(1)], torch.distributed.AllreduceOptions()], 0, nccl=False
+    )
     entry = LoggedCollective(log.channel("0,1#0/cpu"), "0,1#0", call, None)
     log.append(entry)
     log.complete(entry, None)

@@ -14,7 +14,7 @@ import torch
 from keepstep.worker.groups import gloo
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.process.error_classifier import is_invalid_argument
+from keepstep.worker.groups.rejections import is_rejection
 from tests.unit.worker.store_server import StoreServer
 
 LIMIT = timedelta(seconds=30)
@@ -126,16 +126,17 @@ def test_abort_ends_the_wait_for_a_member(ranks: Ranks, is_freed: bool) -> None:
 
 
 def test_member_that_dies_after_its_arrival_fails_the_collective(ranks: Ranks) -> None:
-    work = ranks.new_group("a", [0, 1], connect_timeout_s=0.1)[0].allreduce([torch.ones(1)])
+    member = ranks.new_group("a", [0, 1], connect_timeout_s=0.1)[0]
+    work = member.allreduce([torch.ones(1)])
     ranks.stores[1].meet({"a/first-use/gloo": 2}, 30)
     with pytest.raises(RuntimeError, match="timed out") as raised:
         work.wait(LIMIT)
-    assert not is_invalid_argument(raised.value)
+    assert not is_rejection(raised.value, member, on_gpu=False)
 
 
 def test_invalid_first_call_is_no_failure_of_the_group(ranks: Ranks) -> None:
     [member] = ranks.new_group("a", [1])
     with pytest.raises(RuntimeError) as raised:
         member.allgather([[torch.ones(2)]], [torch.ones(1)]).get_future().wait()
-    assert is_invalid_argument(raised.value)
+    assert is_rejection(raised.value, member, on_gpu=False)
     member.allreduce([torch.ones(1)]).wait(LIMIT)

@@ -17,6 +17,8 @@ from keepstep.worker.process.error_classifier import hardware_cause, is_hardware
         ("unspecified launch failure", True),
         ("device-side assert triggered", False),
         ("out of memory", False),
+        ("operation failed due to a previous error during capture", False),
+        ("operation not permitted when stream is capturing", False),
     ],
 )
 def test_cause_decides_whether_the_hardware_is_blamed(cause, advice, expected):

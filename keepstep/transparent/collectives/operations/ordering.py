@@ -1,0 +1,58 @@
+"""`PendingResults`: gives logged NCCL collectives the order that NCCL's stream would.
+
+NCCL runs a group's collectives one after another. So a script may pass one's output to the next, or wait only for
+the last. But a logged result reaches the script's tensor later, from a host thread, and no stream knows when.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from torch import Tensor
+
+from keepstep.transparent.collectives.operations.calls import CallSummary
+from keepstep.transparent.collectives.operations.work import PendingWork
+
+
+class _Addresses(NamedTuple):
+    start: int
+    end: int
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> _Addresses:
+        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+        start = tensor.data_ptr()
+        return cls(start, start + (last + 1) * tensor.element_size())
+
+
+class PendingResults:
+    """The memory that a group's logged collectives have yet to read or write. Used by the thread that trains.
+
+    Attributes:
+        latest: The work of the last one. Works complete in order.
+    """
+
+    def __init__(self, work: PendingWork) -> None:
+        self.latest = work
+        self._outputs: list[_Addresses] = []  # sorted; they are disjoint, because an overlapping call waits
+
+    def add(self, work: PendingWork, outputs: Iterable[Tensor]) -> None:
+        """Note a collective. The log has copied its inputs, unless they are its outputs."""
+        self.latest = work
+        for output in outputs:
+            if output.numel():
+                bisect.insort(self._outputs, _Addresses.of(output))
+
+    def overlaps(self, call: CallSummary) -> bool:
+        """Return whether a call must wait for `latest`."""
+        if call.is_sparse:
+            return True
+        for tensor in (*call.outputs, *call.inputs):
+            if tensor.numel():
+                used = _Addresses.of(tensor)
+                following = bisect.bisect_left(self._outputs, (used.end,))
+                if following and self._outputs[following - 1].end > used.start:
+                    return True
+        return False
