@@ -87,7 +87,7 @@ def redirect(function: Any, replacement: Callable[..., Any]) -> None:
         _add_reference(id(definition))  # never freed
         _add_reference(new[_TYPE])
     _add_reference(new[_MODULE_NAME])
-    words = _FunctionWords.from_address(id(function))
+    words: Any = _FunctionWords.from_address(id(function))
     changed = slice(_TYPE, _MODULE_NAME + 1)
     # Another thread must not see half of the change. CPython does not switch threads between these two lines.
     previous = words[_MODULE_NAME]
@@ -125,7 +125,7 @@ def _redirected_class() -> type | None:
             "__getattribute__": _get_attribute,
             "__call__": vars(BuiltinFunctionType)["__module__"],
         }
-        cls = type(BuiltinFunctionType.__name__, (BuiltinFunctionType,), members)
+        cls = type("builtin_function_or_method", (BuiltinFunctionType,), members)
     finally:
         type_words[_TYPE_FLAGS] &= ~_TPFLAGS_BASETYPE
     _add_reference(id(cls))  # Python 3.14 keeps freed functions for reuse, and still reads their class

@@ -42,7 +42,7 @@ def _run(store: AgentStore, call: StoreCall) -> Any:
         case "check":
             return not keys or store.check(keys)
         case "multi_set":
-            return store.multi_set(keys, *others)
+            return store.multi_set(keys, *others)  # type: ignore[attr-defined]
         case "get" | "multi_get" | "wait":
             timeout: timedelta = others[0] if others else call.timeout
             timeout_s = min(timeout.total_seconds() or MAX_TIMEOUT_S, MAX_TIMEOUT_S)

@@ -111,7 +111,11 @@ class DefaultStore:
         # Forks share these two.
         self._fork_has_written = mmap.mmap(-1, 1)
         self._latest_address = mmap.mmap(-1, 512)
-        os.register_at_fork(after_in_child=lambda: self._host and self._host.close_in_child())
+        os.register_at_fork(after_in_child=self._close_in_child)
+
+    def _close_in_child(self) -> None:
+        if self._host is not None:
+            self._host.close_in_child()
 
     # ---- the server -----------------------------------------------------------------------------
 

@@ -88,8 +88,8 @@ class WrittenKeys:
     def merged(cls, parts: Iterable[str | bytes]) -> WrittenKeys:
         """Return the newest copy of each key in these results of `encoded`."""
         keys = cls()
-        for part in filter(None, parts):
-            for key, fields in json.loads(part).items():
+        for part in parts:
+            for key, fields in json.loads(part or "{}").items():
                 keys._keep(key, _KeyCopy(*fields))
         return keys
 

@@ -132,8 +132,9 @@ def is_synchronous(arguments: Sequence[Any]) -> bool:
 
 def copy_of_options(options: Any) -> Any:
     """Return a copy of an options object. A script may change its own, and pass it again."""
-    copy = type(options)()
-    for name in _fields(type(options)):
+    options_type: Any = type(options)
+    copy = options_type()
+    for name in _fields(options_type):
         setattr(copy, name, getattr(options, name))
     return copy
 

@@ -169,7 +169,7 @@ class ForwardingGroup(OperatorGroup):
         """Receive the other ranks' reports. Return the error, in the words that scripts know from gloo, if any."""
         if timeout is not None and timeout <= timedelta(0):
             return "Rank 0 timed out in monitoredBarrier after 0 ms."
-        late = []
+        late: list[str] = []
         for peer in range(1, self.size()):
             report = self.collective("recv", ([arrival], peer, MONITORED_BARRIER_TAG))
             if timeout is None:

@@ -56,6 +56,8 @@ class ScriptStore(dist.Store):
 
     libuvBackend = True  # noqa: N815
 
+    timeout: timedelta  # PyTorch's property
+
     def __init__(
         self, handler: Callable[[StoreCall], Any], timeout: timedelta, host: str = "", port: int = 0
     ) -> None:
