@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -32,3 +35,25 @@ def gathers_and_exchanges() -> None:
 def test_gather_single_and_batched_cpu_sends(lane: Lane) -> None:
     job = lane.assert_recovers(gathers_and_exchanges, "rank=1,step=5,at=forward")
     assert job.reports.counted(1)[7].values == {"first": 2, "second": 1}
+
+
+def misses_a_monitored_barrier() -> None:
+    run = keepstep.init(backend="auto")
+    group = dist.new_group()
+    assert group.name() == "nccl"
+    with pytest.warns(UserWarning, match="does not call"):
+        group.register_pre_hook(1, print)
+    if run.rank == 1:
+        dist.barrier()
+    with pytest.raises(
+        RuntimeError, match=("Rank 1 failed to pass", "Rank 1 successfully reached")[run.rank]
+    ):
+        dist.monitored_barrier(group, timedelta(seconds=0.1))
+    if run.rank == 0:
+        dist.barrier()
+    dist.barrier()
+
+
+def test_model_aware_group_names_its_backend_and_a_late_rank(lane: Lane) -> None:
+    job = lane.run(misses_a_monitored_barrier)
+    assert job.status == 0, job.output

@@ -370,12 +370,12 @@ class Issuer:
         )
         observers: list[Callable[[], Any]] = []
         is_message = calls[0].name in MESSAGES
-        if key not in self._pending:
+        has_own_communicator = is_message and mode is not Mode.BATCH and route.inner.has_pair_communicators
+        if (pending := self._pending.get(key)) is None:
             if self.agreement is None and not is_message:
                 self.routes[key] = route
-        elif not (is_message and mode is not Mode.BATCH and route.inner.has_pair_communicators):
-            # Waiting for this call is waiting for the earlier ones on its communicator.
-            observers.append(functools.partial(self._wait_for_logged, key))
+        elif (earlier := pending.latest_of_script()) is not None and not has_own_communicator:
+            observers.append(earlier.wait_quietly)  # NCCL would have completed it before this call
         for call in calls:
             if (result_key := None if mode is Mode.BUCKET else self._reserve(call)) is not None:
                 observers.append(functools.partial(self._record_outputs, result_key, call))

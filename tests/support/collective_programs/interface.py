@@ -7,6 +7,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
@@ -102,6 +103,11 @@ def rejected_calls():
     return errors
 
 
+def reduce_twice(group, bucket):
+    """A hook of DDP whose callback communicates, which NCCL's futures allow."""
+    return allreduce_hook(group, bucket).then(lambda future: doubled_sum(future.value()))
+
+
 def report(*cases):
     for case in cases:
         result = case()
@@ -119,6 +125,8 @@ on_host = dist.new_group(backend="gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1, device=device))
+if device == "cuda":
+    model.register_comm_hook(world, reduce_twice)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 for step in range(STEPS):  # noqa: B007 - the cases read it
     report(trace, operator, transform, group_in_a_mode, wait_by_tensor, reused_options, names, barrier)

@@ -36,14 +36,24 @@ class PendingResults:
 
     def __init__(self, work: PendingWork) -> None:
         self.latest = work
+        self._earlier_of_script: PendingWork | None = None
         self._outputs: list[_Addresses] = []  # sorted; they are disjoint, because an overlapping call waits
 
     def add(self, work: PendingWork, outputs: Iterable[Tensor]) -> None:
         """Note a collective. The log has copied its inputs, unless they are its outputs."""
-        self.latest = work
+        if work is not self.latest:
+            self._earlier_of_script = self.latest_of_script()
+            self.latest = work
         for output in outputs:
             if output.numel():
                 bisect.insort(self._outputs, _Addresses.of(output))
+
+    def latest_of_script(self) -> PendingWork | None:
+        """Return the last work that is not one of DDP's buckets, for each of which DDP waits itself.
+
+        Only DDP gets the future of an incomplete work.
+        """
+        return self._earlier_of_script if self.latest.has_future else self.latest
 
     def overlaps(self, call: CallSummary) -> bool:
         """Return whether a call must wait for `latest`."""
