@@ -39,7 +39,7 @@ class AcceptedDifference:
     """Tests that pass under torchrun, and may fail in `places`.
 
     Attributes:
-        is_run: False if they would hang, or disturb later tests.
+        is_run: False if they would hang or disturb later tests, or fail only on some machines.
     """
 
     tests: str
@@ -60,6 +60,12 @@ ACCEPTED = (
         r"test_importlib:(source\.test_file_loader|test_abc\.\w+Bytecode)",
         (Place.REPLACED, *IN_SPARE),
         "a warm-up writes no bytecode, so the tests of that skip themselves",
+    ),
+    AcceptedDifference(
+        "test_chown_without_permission|POSIXProcessTestCase.test_(user|group)$",
+        (Place.REPLACED, Place.OVERLAY),
+        "in an overlay's user namespace, other users and groups give EINVAL instead of EPERM",
+        is_run=False,
     ),
     AcceptedDifference(
         "test_socket:(CreateServerFunctional|.*testSourceAddress)",
@@ -83,9 +89,10 @@ ACCEPTED = (
         "an INSERT replaces the row that the rank has already written",
     ),
     AcceptedDifference(
-        "test_copyfile_nonexistent_dir|TestScandir.test_resource_warning",
+        "test_copyfile_nonexistent_dir|TestScandir.test_(resource_warning|bytes_like)"
+        "|test_posix:.*test_(stat|stat_dir_fd|listdir_bytes_like)$",
         IN_SPARE,
-        "the sandbox accepts a slash after a file's name, and a listing that is not closed",
+        "misuse, such as a bytearray path or a slash after a file's name, gets no warning or another error",
     ),
     AcceptedDifference(
         "test_os:(TestDirEntry|TestScandir)|test_copytree_(arg_types_of_ignore|named_pipe)|test_factory_database_arg",

@@ -6,6 +6,7 @@ else to the shadow tree. The methods raise OSError like the calls that they stan
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -349,8 +350,12 @@ class View:
         shared = self.is_shared(source) and self.is_shared(target)
         if shared or all(paths.within(path, self.shadow.root) for path in (source.location, location)):
             posix.link(source.location, location)
-        else:
-            paths.copy_file(source.location, location)
+            return
+        if not source.private and self.has_written(source):
+            with contextlib.suppress(OSError):  # the kernel refuses a link that would leave the overlay
+                posix.link(source.location, location)
+                return
+        paths.copy_file(source.location, location)
 
     def for_filling(self, folder: ShadowEntry) -> str:
         """Return a directory in which native code may create the files of `folder`."""
