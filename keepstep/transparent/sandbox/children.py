@@ -37,6 +37,7 @@ _ALLOW, _NOTIFY, _FAIL = 0x7FFF0000, 0x7FC00000, 0x50000
 _RECEIVE, _SEND, _ADD_DESCRIPTOR = 0xC0502100, 0xC0182101, 0x40182103
 _CONTINUE = 1
 _NOTIFICATION = struct.Struct("QIIiIQ6Q")
+_HIGH_DESCRIPTOR = 256
 _MIN_KERNEL = (5, 9)  # for _ADD_DESCRIPTOR
 _SYS_OPENAT2 = 437
 
@@ -80,7 +81,10 @@ class Children:
         return self._start(functools.partial(original, words, programs, close, keep, cwd, *rest), words)
 
     def _spawn(self, original: Any, path: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return self._start(functools.partial(original, path, words, *args, **kwargs), [path, *words[1:]])
+        with contextlib.ExitStack() as files:
+            if self._view.overlay is None and kwargs.get("file_actions"):
+                kwargs["file_actions"] = [_opened_here(action, files) for action in kwargs["file_actions"]]
+            return self._start(functools.partial(original, path, words, *args, **kwargs), [path, *words[1:]])
 
     def _system(self, original: Any, command: Any) -> Any:
         return self._start(functools.partial(original, command), [command], is_system=True)
@@ -119,6 +123,19 @@ class Children:
         """End the threads. Programs that still run reach the real files from now on."""
         for starter in filter(None, self._starters.values()):
             starter.close()
+
+
+def _opened_here(action: Any, files: contextlib.ExitStack) -> Any:
+    """Open the file of a `posix_spawn` action. That call holds the GIL, so the child's `open` would get no answer."""
+    match action:
+        case tuple((os.POSIX_SPAWN_OPEN, target, path, flags, mode)):
+            descriptor = os.open(path, flags, mode)
+            files.callback(os.close, descriptor)
+            # Earlier actions may close or replace low numbers.
+            copy = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, _HIGH_DESCRIPTOR)
+            files.callback(os.close, copy)
+            return os.POSIX_SPAWN_DUP2, copy, target
+    return action
 
 
 class _Starter:
