@@ -160,6 +160,7 @@ def _accept_pending_works() -> None:
     def register_builtin_comm_hook(wrapper: Any, kind: Any) -> None:
         if isinstance(wrapper.process_group, LoggedGroup) and kind == dist.BuiltinCommHookType.FP16_COMPRESS:
             wrapper.register_comm_hook(wrapper.process_group, default_hooks.fp16_compress_hook)
+            wrapper.logger._set_comm_hook_name(str(kind))
         else:
             register_builtin(wrapper, kind)
 

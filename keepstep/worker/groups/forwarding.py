@@ -149,8 +149,8 @@ class ForwardingGroup(OperatorGroup):
             self.wait_at_least(self.collective("recv", ([has_failed], 0, MONITORED_BARRIER_TAG)), timeout)
             if has_failed:
                 failure = (
-                    f"Rank {rank} successfully reached monitoredBarrier, but rank 0 has timed out. "
-                    "Please check rank 0 logs for faulty rank."
+                    f"Rank {rank} successfully reached monitoredBarrier, but received errors while waiting for "
+                    "send/recv from rank 0. Please check rank 0 logs for faulty rank."
                 )
         else:
             failure = self._await_arrivals(arrival, timeout, wait_all_ranks)

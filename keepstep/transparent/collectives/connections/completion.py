@@ -44,7 +44,13 @@ class HostWatcher:
             except RuntimeError:
                 self._without_future.add(name)
             else:
-                future.add_done_callback(lambda done: on_end(_error_of(done.value)))
+                if torch.autograd._profiler_enabled():
+                    # gloo writes to the profiler's record after the future's callbacks, but before `wait` returns.
+                    # A script that went on earlier could stop the profiler, which frees that record.
+                    waiter = ThreadedWork(lambda: on_end(_error_of(work.wait, OPERATION_TIMEOUT)))
+                    future.add_done_callback(lambda done: waiter.start())
+                else:
+                    future.add_done_callback(lambda done: on_end(_error_of(done.value)))
                 return
         with self._lock:
             queue = self._waiting.setdefault(channel, deque())

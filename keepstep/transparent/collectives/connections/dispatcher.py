@@ -338,6 +338,8 @@ class Dispatcher:
         if not link.is_closed and (recorder := link.recorders.get(launches[0].entry.group)) is not None:
             for one in launches:
                 (recorder.ended if error is None else recorder.failed)(one.position)
+        if error is not None and not launches[0].is_repeat and launches[0].entry.completed_at is not None:
+            return  # a timeout has given it up, so it fails when a healthy peer destroys the group
         if error is not None and self._is_failure(launches[0], error):
             link.fail(f"{launches[0].name} on {launches[0].entry.channel.name[:100]}: {error}")
             if not link.session.groups.observing:
