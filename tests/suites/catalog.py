@@ -53,6 +53,16 @@ class AcceptedDifference:
 
 # The manual must have each one that a training script could meet.
 ACCEPTED = (
+    AcceptedDifference("test_ddp_logging_data", IN_RANK, "C++ code sees the backend's name as keepstep"),
+    AcceptedDifference(
+        "test_barrier_timeout|barrier_allreduce_hang", IN_RANK, "a timeout's message is not the backend's"
+    ),
+    AcceptedDifference(
+        "test_all_to_all_single_equal_split_full_group_cuda",
+        IN_RANK,
+        "a thread launches a new NCCL group's first collective, where the profiler does not see it",
+        is_run=False,
+    ),
     AcceptedDifference(
         "test_sqlite3:.*test_database_keyword", IN_RANK + IN_SPARE, "a connection to a file is of a subclass"
     ),
@@ -100,9 +110,9 @@ ACCEPTED = (
         "what the warm-up has written is elsewhere, and a listing of it only imitates os.DirEntry",
     ),
     AcceptedDifference(
-        "test_os:SpawnTests|test_fileio:C|test_is_socket_true",
+        "test_os:SpawnTests|test_fileio:C|test_is_socket_true|test_open_uri_readonly",
         (Place.REDIRECT,),
-        "os.exec*, _io.FileIO and Unix sockets use the real files",
+        "os.exec*, _io.FileIO, Unix sockets and SQLite's read-only URIs use the real files",
         is_run=False,
     ),
 )
@@ -200,7 +210,7 @@ _TORCH_TESTING = ("torch.testing._internal.common_utils",)
 
 SUITES = {
     "cpython": Suite(_CPYTHON, places=IN_RANK + IN_SPARE),
-    "gloo": Suite({DISTRIBUTED_TEST: 90}, ranks=3, preload=_TORCH_TESTING),  # its subgroups need three ranks
+    "gloo": Suite({DISTRIBUTED_TEST: 105}, ranks=3, preload=_TORCH_TESTING),  # its subgroups need three ranks
     "nccl": Suite({DISTRIBUTED_TEST: 110}, backend="nccl"),
     "accelerate": Suite(_ACCELERATE, preload=("accelerate",)),
     # The gate's part: one test of each kind of collective, and the file functions that the journal patches.

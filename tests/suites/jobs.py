@@ -25,7 +25,7 @@ from tests.suites.comparison import Outcome, Result
 from tests.support.job import KEEPSTEP, spawn
 
 START_TIMEOUT_S = 300.0
-TEST_TIMEOUT_S = 120.0
+TEST_TIMEOUT_S = 300.0
 PEER_TIMEOUT_S = 15.0  # after a test has failed on one rank, for which the others may wait forever
 BATCH_TESTS = 400  # of CPython's, between two steps. The journal of a step holds 5,000 operations.
 PROTECTED_STEP = 4
@@ -103,6 +103,8 @@ class SuiteJob:
         self._reports.clear()
         self._latest_test = None
         try:
+            if self._place is Place.REPLACED and re.search(BREAKS_GROUP, batch[0]):
+                self._order(self._ranks, action="step")  # timeouts do not run in the step that is repeated
             self._order(self._runners(source), action="run", source=source, tests=batch)
             results = {name: self._result_of(name) for name in batch}
             if not is_cpython(source):

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import importlib
 import os
+import re
 import sqlite3
 import sys
 import tempfile
@@ -117,7 +118,11 @@ class _DistributedCase(unittest.TestCase):
         case.file_name = f"{folder}/store"
         case.init_method = module.INIT_METHOD
         method = getattr(case, self._name)
-        if getattr(method, "__unittest_skip__", False):
+        # These are skipped on gloo, although it has had the operation for years.
+        is_supported = module.BACKEND == "gloo" and re.fullmatch(
+            "test_all_to_all_single(?!.*cuda).*", self._name
+        )
+        if getattr(method, "__unittest_skip__", False) and not is_supported:
             self.skipTest(method.__unittest_skip_why__)
         torch.manual_seed(1234)
         try:
