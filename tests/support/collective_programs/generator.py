@@ -169,6 +169,9 @@ class _Generator:
         call = self.actions[position]
         in_order = [other for other in self.pending if self.is_ordered(call, self.actions[other])]
         awaited = self.rng.choice([other for other in in_order if other >= position] or [position])
-        self.actions.append(Wait(awaited, self.rng.choice(WAITS + NCCL_WAITS if in_order else WAITS)))
+        manner = self.rng.choice(WAITS + NCCL_WAITS if in_order else WAITS)
+        if manner == "future" and self.actions[awaited].operation == "gather":
+            manner = "wait"  # in the earlier NCCL backend, only the root's future works
+        self.actions.append(Wait(awaited, manner))
         settled = {awaited, *(other for other in in_order if other < awaited)}
         self.pending = [other for other in self.pending if other not in settled]
