@@ -1,8 +1,12 @@
 """Programs of collectives on nccl have torchrun's results."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.collective_programs.jobs import check_interface, check_programs
+from tests.transparent.harness import JobDescription, Kill, check
+from tests.transparent.harness.drills import Drills
 
 pytestmark = [pytest.mark.usefixtures("baselines"), pytest.mark.timeout(3000)]
 
@@ -31,3 +35,9 @@ def test_model_aware_job(tmp_path):
 def test_unprotected_job(tmp_path):
     outcome = check_programs(tmp_path, "nccl", range(3300, 3600), "unprotected")
     assert "protection off" in outcome.console
+
+
+def test_chained_collectives_are_recorded_for_warm_ups_and_drills(tmp_path):
+    script = Path(__file__).parent / "scripts" / "chained_collectives.py"
+    outcome = check(tmp_path, JobDescription(script), [Drills(), Kill(40)])
+    assert outcome.incidents[0]["bit_exact"], outcome.describe()

@@ -19,6 +19,7 @@ from keepstep.transparent.collectives.connections.agreement import Agreement
 from keepstep.transparent.collectives.connections.direct import DirectOperations, DirectRoute, DirectWork
 from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
 from keepstep.transparent.collectives.connections.link import GenerationGroups
+from keepstep.transparent.collectives.connections.unobserved import UnobservedResults
 from keepstep.transparent.collectives.faking import fake_collective
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.calls import (
@@ -103,7 +104,7 @@ class Issuer:
         self.router = Router(log)
         self.direct = DirectOperations()
         self.routes: dict[str, DirectRoute] = {}
-        self._unobserved: dict[object, tuple[str, DirectWork]] = {}  # with their channels
+        self.unobserved = UnobservedResults()
         self._pending: dict[str, PendingResults] = {}  # by group
         self._untracked_groups: set[str] = set()  # with NCCL collectives since protection has ended
         self.dispatcher: Dispatcher | None = None
@@ -302,7 +303,7 @@ class Issuer:
         is_in_backward = torch._C._current_graph_task_id() >= 0  # on a GPU, that is another thread
         if threading.current_thread() is not threading.main_thread() and not is_in_backward:
             return
-        self.observe_direct(channel)
+        self.unobserved.observe(channel)
         if channel is not None:
             self.direct.block_stream(channel)
         if not self.log.pending:
@@ -382,6 +383,7 @@ class Issuer:
             self.traffic.count(call)
         overhead.count_collective(time.monotonic_ns() - began_ns)
         if self.tap is not None:
+            self.unobserved.observe_used_by(f"{key}/cuda", calls)  # the tap reads the inputs now
             for call, name in zip(calls, names, strict=True):
                 on_result = self.tap.issued(name, call.name, call.sent)
                 observers.append(functools.partial(on_result, call.outputs))
@@ -395,8 +397,9 @@ class Issuer:
         positions = [] if route.recorder is None else [call.enter(route.recorder) for call in calls]
         self.direct.add(route, work, calls[0].name, positions)
         outputs = [one for call in calls for one in (call.inputs if call.name == "send" else call.outputs)]
-        handle = self._observed_work(route, work, outputs, observers)
-        if observers and is_synchronous(raw[-1][1]):
+        is_async = not is_synchronous(raw[-1][1])
+        handle = self.unobserved.handle_of(route, work, outputs, observers, is_async=is_async)
+        if observers and not is_async:
             handle.wait()
         return handle
 
@@ -433,22 +436,15 @@ class Issuer:
             route.on_launch_error(error)
         launch_ns = time.monotonic_ns() - launch_began_ns  # it waits for the GPU if the queue is full
         self.direct.add(route, work, name, () if route.recorder is None else (call.enter(route.recorder),))
-        if result_key is None:
+        if result_key is None and route.channel not in self.unobserved.handles:
             handle = DirectWork(work, call.outputs, (), route.hold_script)
         else:
-            record = functools.partial(self._record_outputs, result_key, call)
-            handle = self._observed_work(route, work, call.outputs, [record])
+            observers: list[Callable[[], Any]] = []
+            if result_key is not None:
+                observers.append(functools.partial(self._record_outputs, result_key, call))
+            is_async = not is_synchronous(arguments)
+            handle = self.unobserved.handle_of(route, work, call.outputs, observers, is_async=is_async)
         overhead.count_collective(time.monotonic_ns() - began_ns - launch_ns)
-        return handle
-
-    def _observed_work(
-        self, route: DirectRoute, work: DeviceWork, outputs: list[Tensor], observers: list[Callable[[], Any]]
-    ) -> DirectWork:
-        """Return a handle whose observers run even if the script never waits for it."""
-        handle = DirectWork(work, outputs, observers, route.hold_script)
-        if observers:
-            self._unobserved[work] = (route.channel, handle)
-            observers.append(functools.partial(self._unobserved.pop, work))
         return handle
 
     def _record_outputs(self, key: Key, call: CallSummary) -> None:
@@ -459,12 +455,6 @@ class Issuer:
         for target, output in zip(result.tensors, call.outputs, strict=True):
             target.copy_(output.detach(), non_blocking=is_pinned)
         _record(self.results, key, result)
-
-    def observe_direct(self, channel: str | None = None) -> None:
-        """Record the results of the direct collectives that the script has not waited for."""
-        for name, work in list(self._unobserved.values()):
-            if channel in (None, name):
-                work.wait()
 
     def _hold_script(self, link: GenerationGroups, error: RuntimeError) -> NoReturn:
         """Keep the script from the outputs of a failed direct collective. The recovery ends this process."""

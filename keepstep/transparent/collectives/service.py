@@ -117,7 +117,7 @@ class Collectives:
 
     def _synchronize_device(self) -> None:
         """Wait for all streams: any of them may write what a snapshot reads, or be about to report an error."""
-        self.issuer.observe_direct()
+        self.issuer.unobserved.observe()
         stream = torch.cuda.current_stream()
         if isinstance(fabric := self._session.fabric, NcclFabric):
             fabric.stream = stream

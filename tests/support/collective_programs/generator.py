@@ -19,6 +19,8 @@ ELEMENT_BYTES = {"float32": 4, "float64": 8, "float16": 2, "bfloat16": 2, "int64
 THRESHOLDS = (SMALL_BYTES, MIN_POOLED_BYTES, MAX_LOGGED_BYTES // 2, MAX_LOGGED_BYTES, MAX_SHARED_GATHER_BYTES)
 IN_PLACE = ("all_reduce", "broadcast", "reduce", "coalesced_all_reduce")
 MESSAGES = ("send", "exchange")
+# In the earlier NCCL backend, a message has its own communicator, and a root copies its own part on the current stream.
+UNORDERED = (*MESSAGES, "gather", "scatter")
 OPERATIONS = (
     *IN_PLACE,
     *MESSAGES,
@@ -159,7 +161,7 @@ class _Generator:
 
     def is_ordered(self, earlier, later):
         """Return whether both calls run on the group's own stream."""
-        are_collectives = earlier.operation not in MESSAGES and later.operation not in MESSAGES
+        are_collectives = earlier.operation not in UNORDERED and later.operation not in UNORDERED
         return self.nccl and are_collectives and later.is_async and earlier.group == later.group
 
     def settle(self, position):
@@ -169,9 +171,6 @@ class _Generator:
         call = self.actions[position]
         in_order = [other for other in self.pending if self.is_ordered(call, self.actions[other])]
         awaited = self.rng.choice([other for other in in_order if other >= position] or [position])
-        manner = self.rng.choice(WAITS + NCCL_WAITS if in_order else WAITS)
-        if manner == "future" and self.actions[awaited].operation == "gather":
-            manner = "wait"  # in the earlier NCCL backend, only the root's future works
-        self.actions.append(Wait(awaited, manner))
+        self.actions.append(Wait(awaited, self.rng.choice(WAITS + NCCL_WAITS if in_order else WAITS)))
         settled = {awaited, *(other for other in in_order if other < awaited)}
         self.pending = [other for other in self.pending if other not in settled]

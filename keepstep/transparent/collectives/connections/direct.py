@@ -53,7 +53,7 @@ class DirectWork(ScriptWork):
         except RuntimeError as error:
             self._on_failure(error)
         if self._observers:
-            self._observe()
+            self.observe()
         if timeout:  # as in PyTorch, this blocks the host
             deadline_s = clock.running_s() + timeout.total_seconds()
             while not self.is_completed():
@@ -82,10 +82,11 @@ class DirectWork(ScriptWork):
 
     def _observed(self, future: torch.futures.Future[Any]) -> Any:
         """Run the observers on a callback's stream, so that the script's own does not wait yet."""
-        self._observe()
+        self.observe()
         return future.value()
 
-    def _observe(self) -> None:
+    def observe(self) -> None:
+        """Run the observers, unless they have run. The current stream must follow the collective."""
         observers, self._observers = self._observers, ()
         with unobserved():
             for observer in observers:

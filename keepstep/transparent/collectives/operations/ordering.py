@@ -45,7 +45,7 @@ class PendingResults:
             self._earlier_of_script = self.latest_of_script()
             self.latest = work
         for output in outputs:
-            if output.numel():
+            if _has_memory(output):
                 bisect.insort(self._outputs, _Addresses.of(output))
 
     def latest_of_script(self) -> PendingWork | None:
@@ -57,12 +57,23 @@ class PendingResults:
 
     def overlaps(self, call: CallSummary) -> bool:
         """Return whether a call must wait for `latest`."""
-        if call.is_sparse:
+        return _overlaps(call, self._outputs)
+
+
+def uses_memory_of(call: CallSummary, tensors: Iterable[Tensor]) -> bool:
+    """Return whether a call may read or write a part of `tensors`."""
+    return _overlaps(call, sorted(_Addresses.of(tensor) for tensor in tensors if _has_memory(tensor)))
+
+
+def _overlaps(call: CallSummary, ranges: list[_Addresses]) -> bool:
+    """The ranges must be sorted and disjoint."""
+    for tensor in filter(_has_memory, (*call.outputs, *call.inputs)):
+        used = _Addresses.of(tensor)
+        following = bisect.bisect_left(ranges, (used.end,))
+        if following and ranges[following - 1].end > used.start:
             return True
-        for tensor in (*call.outputs, *call.inputs):
-            if tensor.numel():
-                used = _Addresses.of(tensor)
-                following = bisect.bisect_left(self._outputs, (used.end,))
-                if following and self._outputs[following - 1].end > used.start:
-                    return True
-        return False
+    return call.is_sparse
+
+
+def _has_memory(tensor: Tensor) -> bool:
+    return not tensor.is_sparse and tensor.numel() > 0
