@@ -110,9 +110,10 @@ ACCEPTED = (
         "what the warm-up has written is elsewhere, and a listing of it only imitates os.DirEntry",
     ),
     AcceptedDifference(
-        "test_os:SpawnTests|test_fileio:C|test_is_socket_true|test_open_uri_readonly",
+        "test_os:SpawnTests|test_fileio:C|test_is_socket_true|TestUnixDomain|test_open_uri_readonly"
+        "|test_gzip:.*compress_infile_outfile",
         (Place.REDIRECT,),
-        "os.exec*, _io.FileIO, Unix sockets and SQLite's read-only URIs use the real files",
+        "os.exec*, a Python child's reads, _io.FileIO, Unix sockets and SQLite's read-only URIs use the real files",
         is_run=False,
     ),
 )
