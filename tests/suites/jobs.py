@@ -243,7 +243,8 @@ class SuiteJob:
             raise BrokenJobError(f"the job's exit code after its tests is {code}: see {self.folder}")
 
     def _stop(self) -> None:
-        self._launcher.send_signal(signal.SIGINT)  # lets the agent remove its shared memory
+        # SIGINT lets the agent remove its shared memory. tests/prefork passes only SIGTERM on to torchrun.
+        self._launcher.send_signal(signal.SIGTERM if self._place is Place.TORCHRUN else signal.SIGINT)
         for process in self._processes.values():
             with contextlib.suppress(psutil.NoSuchProcess):
                 for member in (*process.children(recursive=True), process):
