@@ -57,7 +57,8 @@ def _delegate_script(path: str) -> None:
         signal.signal(signal.SIGTERM, lambda number, _: os.kill(pid, number))
         code = os.waitstatus_to_exitcode(int(scripts.recv(64)))
     if code < 0:
-        signal.signal(-code, signal.SIG_DFL)
+        if -code != signal.SIGKILL:  # its handler cannot be set
+            signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)
     os._exit(code)
 

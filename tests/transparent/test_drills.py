@@ -83,6 +83,7 @@ NOT_DRILLED_HERE = {
     "marks.py": "a module",
     "own_checkpoints.py": "saves like own_files.py, for resumes",
     "own_progress.py": "saves like own_files.py, for resumes",
+    "own_updates.py": "reaches no commit point on purpose",
     "plots.py": "drilled in test_plots.py",
     "pool_tasks.py": "drilled in test_pool_tasks.py",
     "profiled.py": "drilled in test_heap.py",
@@ -101,6 +102,7 @@ NOT_DRILLED_HERE = {
     "trl_sft.py": "drilled in test_libraries.py",
     "uneven.py": "unprotected on purpose",
     "until_told.py": "paced by a file, for test_cleanups.py",
+    "uses_store.py": "drilled in test_store.py",
 }
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, of_batch_
 from keepstep.platforms.slurm.variables import with_first_nodes
 from keepstep.wire.messages import JobSpec
 from keepstep.worker.session import rank_environment
+from tests.prefork.commands import PreforkPopen
 from tests.unit.agent.test_config_and_environment import PLACE, spec
 
 
@@ -140,7 +140,9 @@ def test_spare_reads_counts_without_waiting(wait_for_rank: mock.Mock) -> None:
 
 def test_spare_starts_a_program_without_waiting(wait_for_rank: mock.Mock) -> None:
     os.environ["LOCAL_RANK"] = "0"  # which a library's listing leaves out
-    subprocess.run(["/bin/true"], close_fds=False, check=True, timeout=60)  # passes os.environ to posix_spawn
+    # An earlier test may have installed the subclass, whose reads of the environment count as the script's.
+    [standard_popen] = PreforkPopen.__bases__
+    assert standard_popen(["/bin/true"], close_fds=False).wait(60) == 0  # passes os.environ to posix_spawn
     wait_for_rank.assert_not_called()
 
 

@@ -15,7 +15,7 @@ from keepstep.worker.groups.work import DoneWork
 def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None:
     held = []
 
-    def broadcast(tensors: list[torch.Tensor]) -> DoneWork:
+    def broadcast(tensors: list[torch.Tensor], options: object) -> DoneWork:
         held.append(tensors[0].fill_(1))  # like a gloo thread that has not been scheduled again
         return DoneWork(tensors)
 
