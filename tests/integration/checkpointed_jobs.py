@@ -14,11 +14,13 @@ from typing import Any
 
 import psutil
 
+from keepstep.agent.workers import cleanup
 from keepstep.errors import KeepstepError
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import environment
 from tests.support.job import KEEPSTEP, Job, free_port
 from tests.support.processes import cut_power
+from tests.support.waiting import wait_until
 
 SCRIPTS = Path(__file__).parent / "scripts"
 MODES = {"model-aware": SCRIPTS / "stoppable_aware.py", "transparent": SCRIPTS / "stoppable.py"}
@@ -130,6 +132,10 @@ class CheckpointedJob(Job):
         cut_power(self.processes())
         for launcher in self.launchers:
             launcher.wait()
+        # A killed process of low priority may still be exiting, and a new one may have missed the list. Either
+        # would make the next launcher take the job for running.
+        segments = cleanup.SHARED_MEMORY / f"{cleanup.PREFIX}{self._name}"
+        wait_until(lambda: cleanup.kill_users_of(segments), 60, "the job's processes to end")
 
     def finish(self) -> dict[str, str]:
         """Let the job run to its end, and return each rank's digest."""
