@@ -67,6 +67,8 @@ OPTIONAL_FEATURES = {
 INTERNALS: dict[str, str] = {
     "torch._C._current_graph_task_id": GROUPS,
     "torch._C._dispatch_keys": GROUPS,
+    "torch.ScriptObject._has_method": GROUPS,
+    "torch.ops.c10d.allreduce_.default._schema": GROUPS,
     "torch._C._dispatch_keyset_full_after": GROUPS,
     "torch._C._dispatch_tls_local_include_set": GROUPS,
     "torch._C._DisableFuncTorch": GROUPS,

@@ -124,6 +124,7 @@ def minimal_value(hint: Any) -> Any:
 
 
 BODIES = {name: {"type": name, **minimal_value(cls)} for name, cls in MESSAGE_TYPES.items()}
+BODIES["GpuChosen"]["device_index"] = 0  # it must be one of the visible devices
 
 
 @pytest.mark.timeout(TIMEOUT_S)
