@@ -53,7 +53,7 @@ class AcceptedDifference:
 
 # The manual must have each one that a training script could meet.
 ACCEPTED = (
-    AcceptedDifference("test_ddp_logging_data", IN_RANK, "C++ code sees the backend's name as keepstep"),
+    AcceptedDifference("test_ddp_logging_data_cpu", IN_RANK, "C++ code sees the backend's name as keepstep"),
     AcceptedDifference(
         "test_barrier_timeout|barrier_allreduce_hang", IN_RANK, "a timeout's message is not the backend's"
     ),
