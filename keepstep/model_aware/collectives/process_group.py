@@ -185,13 +185,13 @@ class ElasticGroup(ForwardingGroup):
             return self._in_background(name, arguments)
         if not (registry.open or self._admit(name)) or self.inner is None:
             return self._slow_path(name, arguments)
+        code = CODES.get(name, 0)
         on_gpu = False
         if isinstance(self.inner, NcclGroup):
             on_gpu = (tensor := first_tensor(arguments)) is not None and tensor.is_cuda
-            if not on_gpu and CODES.get(name, 0) < FIRST_P2P_CODE:
+            if not on_gpu and code < FIRST_P2P_CODE:
                 self._order_stream()
         replay_log = registry.replay_log
-        code = CODES.get(name, 0)
         place = self.record_start(
             code, byte_count(arguments), _peer(arguments) if code >= FIRST_P2P_CODE else 0
         )

@@ -226,29 +226,29 @@ class BackgroundWork(ScriptWork):
 
     def __init__(self, work: Any, group: OperationOwner, name: str, result: Any = None) -> None:
         super().__init__()
-        self._work = self.inner_work = work
+        self.inner_work = work
         self._group = group
         self._name = name
         self._result = result
 
     def wait(self, timeout: Any = None) -> bool:
         try:
-            self._group.wait_for(self._work)
+            self._group.wait_for(self.inner_work)
         except RuntimeError as error:
             raise ConnectionError(f"{self._name}: {error}") from None
         return True
 
     def is_completed(self) -> bool:
-        return bool(self._work.is_completed())
+        return bool(self.inner_work.is_completed())
 
     def is_success(self) -> bool:
-        return bool(self._work.is_success())
+        return bool(self.inner_work.is_success())
 
     def get_future(self) -> Any:
-        if isinstance(self._work, DeviceWork):  # NCCL's future would hide an abort
+        if isinstance(self.inner_work, DeviceWork):  # NCCL's future would hide an abort
             self.wait()
             return completed_future(self._result)
-        return self._work.get_future()
+        return self.inner_work.get_future()
 
     def result(self) -> list[torch.Tensor]:
         return flattened(self._result)
@@ -260,9 +260,8 @@ class GuardedWork(ScriptWork):
     def __init__(self, operation: Operation, waits: WaitTimer, result: Any = None) -> None:
         super().__init__()
         self._operation = operation
-        self.inner_work = (
-            operation.work if isinstance(operation.work, ThreadedWork) else None
-        )  # of a gloo message
+        # Only gloo's sends and receives have this, for `monitored_barrier` to wait with a timeout.
+        self.inner_work = operation.work if isinstance(operation.work, ThreadedWork) else None
         self._waits = waits
         self._result = result
 

@@ -496,9 +496,8 @@ class Issuer:
             assert work is not None
             if call.device.type == "cuda":
                 self._pending.setdefault(group.spec.key, PendingResults(work)).add(work, work.result())
-            if (
-                _NATIVE._allow_inflight_collective_as_graph_input()
-            ):  # a compiled graph will wait by the tensor
+            # With this setting, a compiled graph finds the work by its output tensor.
+            if _NATIVE._allow_inflight_collective_as_graph_input():
                 for output in work.result():
                     _NATIVE._register_work(output, work)
         return _one_work(works)
@@ -571,7 +570,7 @@ class Issuer:
             if problem is None or (problem is not CAPTURED and is_replayable(name))
         ]
         is_on_device = problem is CAPTURED or (bool(parsed) and parsed[0].device.type == "cuda")
-        if is_on_device and key in self._pending:
+        if is_on_device:
             self._wait_for_logged(key)
         with log.lock:
             if is_on_device and problem is None:
@@ -591,7 +590,7 @@ class Issuer:
             is_final = not log.retains and self.agreement is None
             link.note_unlogged(key, parsed, self.table.timeout_s(key) if is_final else None)
             inner = link.inners[key]
-        if problem is None and mode is not Mode.BATCH and parsed[0].device.type == "cuda":
+        if problem is None and mode is not Mode.BATCH and is_on_device:
             # PyTorch's C++ callers cannot take None from a group that is written in Python.
             return inner.launch_untracked(calls[0]) or _ON_CURRENT_STREAM
         if isinstance(inner, NcclGroup) and problem is CAPTURED:

@@ -93,7 +93,6 @@ def _outputs_unless_failed(
 class _QueuedCall(NamedTuple):
     name: str
     arguments: tuple[Any, ...]
-    options: dict[str, Any]
     is_inference: bool  # the mode of the caller's thread
     work: _QueuedWork
 
@@ -194,12 +193,12 @@ class LateGlooGroup:
     def __getattr__(self, name: str) -> Any:
         return functools.partial(self._collective, name)
 
-    def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
+    def _collective(self, name: str, *arguments: Any) -> Any:
         with self._lock:
             if self._connected is not None and not self._queue:
-                return getattr(self._connected, name)(*arguments, **options)
+                return getattr(self._connected, name)(*arguments)
             work = _QueuedWork(outputs_of(name, arguments))
-            self._queue.append(_QueuedCall(name, arguments, options, torch.is_inference_mode_enabled(), work))
+            self._queue.append(_QueuedCall(name, arguments, torch.is_inference_mode_enabled(), work))
             if len(self._queue) == 1:
                 ThreadedWork(self._run_queue).start()
         return work
@@ -233,7 +232,7 @@ class LateGlooGroup:
             self.set_timeout(self._timeout)
         # After an abort, the script may use the tensors for something else.
         with self._fabric.unless_aborted(), torch.inference_mode(call.is_inference), torch.no_grad():
-            native = getattr(self._connected, call.name)(*call.arguments, **call.options)
+            native = getattr(self._connected, call.name)(*call.arguments)
         ThreadedWork(functools.partial(call.work.follow, native)).start()
 
     def _pass_barrier(self) -> None:

@@ -46,7 +46,7 @@ def observer_keys() -> int:
 
 
 @contextlib.contextmanager
-def unobserved() -> Iterator[None]:
+def hidden_from_modes() -> Iterator[None]:
     """Hide Keepstep's own operators from the script's dispatch modes and function transforms."""
     with _C._DisableTorchDispatch(), _C._DisableFuncTorch():
         yield
@@ -156,7 +156,7 @@ def _kernel(name: str, operator: Any, keys: Any, *values: Any, **keywords: Any) 
         return operator.redispatch(keys & _C._dispatch_keyset_full_after(_KERNEL_KEY), *values, **keywords)
     form = FORMS[name]
     first_option = position + 1 + form.numbers
-    with unobserved():
+    with hidden_from_modes():
         # A subclass may have passed itself on. Keepstep's other threads must not call its operators.
         tensors = tree_map_only(torch.Tensor, _without_subclass, values[: len(form.nesting)])
         arguments = (*tensors, *values[position + 1 : first_option])

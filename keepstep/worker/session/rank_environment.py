@@ -63,9 +63,8 @@ class _PendingRank:
         self.keep_local_rank = keep_local_rank
         self.warning = ""
         self.assigned_gpu: str | None = None  # by the controller, as named in CUDA_VISIBLE_DEVICES
-        self.arranged: tuple[
-            str, ...
-        ] = ()  # the devices that the driver will see, once they have been reordered
+        # The devices that the driver will see, once they have been reordered.
+        self.arranged: tuple[str, ...] = ()
         self._device_index: int | None = None  # the index that must select the slot's GPU from then on
         self._launcher_devices = local_rank.cuda_devices()
         self._gpu_target = gpu_target

@@ -259,10 +259,10 @@ class SaveQueue:
             raise RuntimeError("dcp.async_save(): its result was corrupted on the way from another rank")
         return pickle.loads(memory_of(data))  # noqa: S301
 
-    def _collective(self, link: GenerationGroups, name: str, /, *arguments: Any, **options: Any) -> DoneWork:
+    def _collective(self, link: GenerationGroups, name: str, *arguments: Any) -> DoneWork:
         """Run a collective to its end. gloo's own wait might never return after a failure."""
         self._wait(link, lambda: True)
-        work = getattr(link.inners[self._spec.key], name)(*arguments, **options)
+        work = getattr(link.inners[self._spec.key], name)(*arguments)
         link.operations[work] = self._spec.key
         self._wait(link, work.is_completed)
         del link.operations[work]

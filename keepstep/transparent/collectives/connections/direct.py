@@ -25,7 +25,7 @@ from keepstep.wire.memory.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S
-from keepstep.worker.groups.operators import unobserved
+from keepstep.worker.groups.operators import hidden_from_modes
 from keepstep.worker.groups.work import ScriptWork, completed_future
 
 
@@ -88,7 +88,7 @@ class DirectWork(ScriptWork):
     def observe(self) -> None:
         """Run the observers, unless they have run. The current stream must follow the collective."""
         observers, self._observers = self._observers, ()
-        with unobserved():
+        with hidden_from_modes():
             for observer in observers:
                 observer()
 

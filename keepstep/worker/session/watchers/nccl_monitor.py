@@ -7,7 +7,6 @@ waited for a peer, so a device that is still busy afterwards is stuck, or in a v
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import threading
 import time
@@ -24,6 +23,7 @@ from keepstep.worker.process.cuda_graphs import (
     select_gpu,
     tolerate_graph_capture,
 )
+from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.session.timeouts import timeout_s
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class Monitor:
         if may_hold_communicators():
             # Such a job cannot recover, so the process is about to exit. An abort would wait for the script's
             # graphs, and so would the groups' destructors.
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(fabric.groups)))
+            never_free(*fabric.groups)
             return
         if fabric.device.index is not None:
             with contextlib.suppress(RuntimeError):  # the check after the abort reports a failed device
