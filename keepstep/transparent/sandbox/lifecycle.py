@@ -34,9 +34,7 @@ _NO_BYTECODE: Any = 2
 class _Sandbox:
     def __init__(self, mechanism: str) -> None:
         places, history = Places(), History.of_node()
-        obstacle = (
-            "KEEPSTEP_SANDBOX=redirect" if mechanism == "redirect" else overlay.unsupported_reason(places)
-        )
+        obstacle = "the default" if mechanism != "overlay" else overlay.unsupported_reason(places)
         if obstacle and mechanism == "overlay":
             places.release()
             raise UsageError(f"KEEPSTEP_SANDBOX=overlay is not possible here: {obstacle}. Use auto.")

@@ -223,7 +223,7 @@ def test_root_without_mount_rights_falls_back_and_keeps_its_privileges(site):
         sandbox.leave()
         assert kernel.capabilities() == (rights, rights)
     """
-    assert "path redirection (mounting is not permitted" in site.run(code, KEEPSTEP_SANDBOX="auto")
+    assert "path redirection" in site.run(code, KEEPSTEP_SANDBOX="auto")
 
 
 @pytest.mark.parametrize("site", ["redirect-user"], indirect=True)
