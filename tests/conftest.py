@@ -17,6 +17,7 @@ from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
 from tests.support.privileges import logged_in, shared_dir, uid_of
+from tests.support.shared_storage.server import FileServer, serving
 from tests.support.users import UID, running_as
 
 pytest.register_assert_rewrite("tests.transparent.harness.life_cycle")
@@ -71,6 +72,14 @@ def prefork(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[None]
             with logged_in(uid, request.config):
                 stack.enter_context(preforked(session_dir))
         yield
+
+
+@pytest.fixture
+def file_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FileServer]:
+    """Return a model of shared storage. See tests/support/shared_storage."""
+    monkeypatch.delenv("TEST_PREFORK_SOCKET", raising=False)  # the prefork servers do not see its mounts
+    with serving(tmp_path / "storage") as server:
+        yield server
 
 
 @pytest.fixture(autouse=True, scope="module")

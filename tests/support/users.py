@@ -54,6 +54,26 @@ def running_as(uid: int) -> Iterator[None]:
         _switch(previous)
 
 
+@contextlib.contextmanager
+def private_mounts() -> Iterator[None]:
+    """Run the block in a copy of this thread's mount namespace, whichever user it switches to. Needs `can_switch`."""
+    uid = os.getuid()
+    namespaces = _mount_namespaces()
+    previous = dict(namespaces)
+    try:
+        _switch(uid)
+        os.setresuid(ROOT_UID, ROOT_UID, ROOT_UID)
+        _call("unshare", _CLONE_NEWNS)
+        _call("mount", "none", "/", None, _RECURSIVE | _PRIVATE, None)
+        with open(_MOUNT_NAMESPACE) as private:
+            namespaces.update(dict.fromkeys(namespaces, private.fileno()))
+            _switch(uid)
+            yield
+    finally:
+        namespaces.update(previous)
+        _switch(uid)
+
+
 def as_user(command: list[str], mounts: Mapping[str, Path] | None = None) -> list[str]:
     """Wrap `command`. It alone sees each value of `mounts` at the path that is its key."""
     return [sys.executable, __file__, json.dumps(mounts or {}, default=str), *command]
