@@ -77,7 +77,9 @@ def prefork(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[None]
 @pytest.fixture
 def file_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FileServer]:
     """Return a model of shared storage. See tests/support/shared_storage."""
-    monkeypatch.delenv("TEST_PREFORK_SOCKET", raising=False)  # the prefork servers do not see its mounts
+    # The prefork servers do not see its mounts.
+    monkeypatch.delenv("TEST_PREFORK_SOCKET", raising=False)
+    monkeypatch.setenv("KEEPSTEP_TEST_PRELOAD", "0")
     with serving(tmp_path / "storage") as server:
         yield server
 
