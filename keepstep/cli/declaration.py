@@ -5,7 +5,7 @@ unless it has a default. A first parameter named `ctx` receives the `click.Conte
 dataclass is a group of options: its fields are declared like parameters, and their names are unique in the command.
 
 Numbers accept the spellings of `keepstep.inputs.quantities`. An `int` is a count. A `float` is a plain number,
-unless its metavar is DURATION (seconds) or MONEY.
+unless its metavar is DURATION (seconds) or MONEY. A `Path`, or text with DIR or FILE as its metavar, refuses URLs.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -23,6 +24,7 @@ from keepstep.cli.output import echo_document
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.inputs import quantities
 from keepstep.inputs.limits import MAX_NUMBER_DIGITS
+from keepstep.ledger.urls import require_path
 
 
 class CommandExit(Exception):  # noqa: N818
@@ -59,6 +61,19 @@ class _DescribedArgument(click.Argument):
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str]:
         return self.human_readable_name, self._description
+
+
+class _LocalPath(click.Path):
+    """A path that is not a URL. `label` names the parameter in errors."""
+
+    def __init__(self, label: str, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._label = label.strip("[]")
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str):
+            require_path(value, self._label)
+        return super().convert(value, param, ctx)
 
 
 class CliCommand(click.Command):
@@ -179,7 +194,9 @@ def _click_parameter(parameter: inspect.Parameter) -> click.Parameter:
 def _click_type(kind: Any, declared: Option, label: str) -> Any:
     """Return the click type for a Python type. `label` names the parameter in errors."""
     if kind is Path:
-        return click.Path(path_type=Path)
+        return _LocalPath(label, path_type=Path)
+    if kind is str and re.search(r"DIR\b|^FILE$", declared.settings.get("metavar") or ""):
+        return _LocalPath(label, readable=False)
     if get_origin(kind) is Literal:
         return click.Choice(get_args(kind))
     if kind not in (int, float):

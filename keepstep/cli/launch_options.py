@@ -20,6 +20,7 @@ from keepstep.config.settings import (
 )
 from keepstep.config.settings_file import DEFAULT_FILE
 from keepstep.config.torchrun_flags import WITHOUT_EFFECT
+from keepstep.ledger.urls import require_path
 
 _HIDDEN_TORCHRUN_VALUES = (*WITHOUT_EFFECT, "master_addr", "master_port", "local_addr", "role")
 
@@ -159,6 +160,9 @@ class LaunchCommand(ScriptCommand):
     def invoke(self, ctx: click.Context) -> Any:
         values = {flag.key: ctx.params.pop(flag.key) for flag, _ in self._options}
         ctx.obj = {key: str(value) for key, value in values.items() if value not in (None, False)}
+        for flag, _ in self._options:
+            if flag.metavar in ("DIR", "FILE") and flag.key in ctx.obj:
+                require_path(ctx.obj[flag.key], f"--{flag.name}")
         return super().invoke(ctx)
 
     def help_sections(self, ctx: click.Context) -> dict[str, list[tuple[str, str]]]:

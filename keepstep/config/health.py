@@ -10,6 +10,7 @@ from typing import Any
 from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import closest, shortened
+from keepstep.ledger.urls import why_not_a_path
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,10 @@ def _text(value: Any) -> str | None:
     return None if isinstance(value, str) and value.strip() else "must be text"
 
 
+def _directory(value: Any) -> str | None:
+    return _text(value) or why_not_a_path(value)
+
+
 def _switch(value: Any) -> str | None:
     return None if isinstance(value, bool) else "must be true or false, without quotes"
 
@@ -59,9 +64,9 @@ VALIDATORS: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
     "host": {},
     "kernel": {"file": _text, "gpus": _text},
     "nvml": {},
-    "report": {"directory": _text},
+    "report": {"directory": _directory},
     "prometheus": {"url": _address, "file": _text, "metrics": _names},
-    "infiniband": {"root": _text},
+    "infiniband": {"root": _directory},
     "slurm": {"node": _text},
     "kubernetes": {"url": _address, "file": _text, "node": _text, "strict_tls": _switch},
 }

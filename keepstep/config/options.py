@@ -40,6 +40,7 @@ from keepstep.core.text import counted
 from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
+from keepstep.ledger.urls import require_path
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables, of_launcher
 from keepstep.wire.messages import ISOLATION_TIMEOUT_S
 
@@ -197,7 +198,7 @@ def resolve_run_options(
     rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
     job = settings["job"] or rdzv_id or make_job_name(script)
     named = bool(settings["job"] or rdzv_id)
-    run_dir = settings["log_dir"] or directory / (environ.get("PET_LOG_DIR") or DEFAULT_PARENT) / job
+    run_dir = settings["log_dir"] or directory / _runs_parent(environ) / job
     if node is not None and node_rank > 0 and (named or settings["log_dir"] is not None):
         node = replace(node, run_dir=run_dir)
     checkpoints = _checkpoints(settings, given, directory)
@@ -287,6 +288,10 @@ def _origin(command: str, given: Mapping[str, str | None], scheduler: SchedulerV
         slurm_job=job,
         slurm_restarts=int(restarts) if restarts.isdecimal() else 0,
     )
+
+
+def _runs_parent(environ: Mapping[str, str]) -> Path:
+    return Path(require_path(environ.get("PET_LOG_DIR", ""), "PET_LOG_DIR") or DEFAULT_PARENT)
 
 
 def _checkpoints(

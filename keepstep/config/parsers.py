@@ -19,6 +19,7 @@ from keepstep.config.interfaces import is_subnet
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.inputs import quantities
 from keepstep.inputs.messages import quoted
+from keepstep.ledger.urls import why_not_a_path, without_url_form
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR
 from keepstep.wire.memory.shared_memory import MAX_RECORD_BYTES
 
@@ -323,10 +324,12 @@ def sources(text: str) -> tuple[str, ...]:
 
 
 def folder(text: str) -> Path:
-    """Parse a non-empty path."""
+    """Parse a non-empty path that is not a URL."""
     if not text.strip():
         raise ValueError("must name a directory")
+    if reason := why_not_a_path(text):
+        raise ValueError(reason)
     try:
-        return Path(text).expanduser()
+        return without_url_form(Path(text).expanduser())
     except RuntimeError:
         raise ValueError(f"begins with the home directory of an unknown user: {quoted(text)}") from None

@@ -21,6 +21,7 @@ from keepstep.config.settings_file import read_settings_file
 from keepstep.core.timeouts import DRAIN
 from keepstep.core.worker.settings import WORKER_DEFAULTS
 from keepstep.errors import UsageError
+from keepstep.ledger.urls import require_path
 
 CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)  # always handled
@@ -909,6 +910,7 @@ def resolve(
     Raises UsageError with the source of the first bad value.
     """
     file = read_settings_file(config or environ.get(CONFIG_VARIABLE), directory, SETTINGS_BY_KEY)
+    require_path(environ.get("KEEPSTEP_SANDBOX_DIR", ""), "KEEPSTEP_SANDBOX_DIR")
     values: dict[str, Any] = {"file": file}
     for setting in (*SETTINGS, *ARGUMENTS_ONLY):
         given, source = arguments.get(setting.key), f"--{setting.name}"
