@@ -22,7 +22,7 @@ from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 from keepstep.worker.process.forking import report, serve
 from keepstep.worker.process.heap import freeze_inherited
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
-from keepstep.worker.process.script_runner import run
+from keepstep.worker.process.script_runner import run, set_proc_cmdline
 from keepstep.worker.session.rank_environment import guard_rank_variables, recording_rank_reads
 from keepstep.worker.session.startup.spare_start import wait_for_rank
 
@@ -42,6 +42,15 @@ def preload_keepstep() -> None:
 def main(agent: socket.socket, modules: str) -> None:
     """Import `modules`, report readiness and serve fork requests. In a child, run the worker's command."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        # Each child needs this call, because the agent finds a worker's processes by their environment in /proc.
+        set_proc_cmdline(sys.orig_argv, os.environ)
+    except OSError as error:
+        report(
+            agent,
+            unsafe=f"this kernel or container runtime refuses a call that forked workers need ({error})",
+        )
+        return
     gc.disable()  # the imports create about a million objects, none of them garbage
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
@@ -53,7 +62,8 @@ def main(agent: socket.socket, modules: str) -> None:
                 report(agent, error=f"{name}: {type(error).__name__}: {error}")
                 return
             if cuda_driver_is_initialized():  # CUDA would be unusable after a fork
-                report(agent, unsafe=f"importing {name} initializes CUDA")
+                problem = f"importing {name} initializes CUDA, so forked workers could not use a GPU"
+                report(agent, unsafe=f"{problem}. Remove that module from --preload.")
                 return
     preload_keepstep()
     freeze_inherited()  # keeps a worker's garbage collector from writing to shared pages
