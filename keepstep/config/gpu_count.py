@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
+import os
 import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
+from keepstep.core.devices import OTHER_VENDORS_DEVICES
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
+from keepstep.inputs.messages import warn
 
+DEV = Path("/dev")
 DRIVER = "libcuda.so.1"
 TIMEOUT_S = 60.0
 _NO_GPU = (34, 100)  # CUDA_ERROR_STUB_LIBRARY, CUDA_ERROR_NO_DEVICE
@@ -42,6 +48,32 @@ def visible_gpus() -> int:
     if status and status not in _NO_GPU:
         raise UsageError(f"the NVIDIA driver failed with CUDA error {status}: check nvidia-smi")
     return count
+
+
+def ranks_for(choice: str) -> int:
+    """Return the ranks of `--nproc-per-node` cpu, gpu or auto.
+
+    Raises:
+        ValueError: If the choice is gpu, and none is visible.
+    """
+    cpus = len(os.sched_getaffinity(0))
+    if choice == "cpu":
+        return cpus
+    if gpus := visible_gpus():
+        return gpus
+    device = next((path for pattern in OTHER_VENDORS_DEVICES for path in DEV.glob(pattern)), None)
+    advice = f". Keepstep cannot count the accelerators behind {device}: give their number" if device else ""
+    if choice == "gpu":
+        raise ValueError(f"is gpu, but no NVIDIA GPU is visible on this machine{advice}")
+    if advice:
+        _warn_once(f"--nproc-per-node auto starts {counted(cpus, 'rank')}, one for each CPU{advice}, or cpu")
+    return cpus
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    """A command may parse its settings several times."""
+    warn(message)
 
 
 def warn_of_shortage(slots: int, log_line: Callable[[str, str], None]) -> None:

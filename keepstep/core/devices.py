@@ -16,6 +16,9 @@ GpuReference = str
 NO_GPU = ""
 _POSITION_MARK = "@"
 
+# The names in /dev of AMD, Habana, TPU and Trainium devices.
+OTHER_VENDORS_DEVICES = ("kfd", "accel*", "neuron*")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GpuIdentity:

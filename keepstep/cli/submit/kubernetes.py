@@ -101,6 +101,8 @@ def kubernetes(
     wait_s = _parse("--wait", wait, parsers.duration)
     warnings = [f"{pod_template}: {text}" for text in templates.warnings]
     manifests = build_manifests(job, pods, warnings.append)
+    if not job.gpus_per_node and "nproc_per_node" not in ctx.obj:
+        options.warn_of_uncounted_accelerators(manifests[-1]["spec"]["template"]["spec"], warnings.append)
     for text in warnings:
         warn(f"warning: {text}")
     if job.dry_run:

@@ -33,6 +33,8 @@ _QUANTITY = re.compile(r"[0-9]+(\.[0-9]+)?([kMGT]|[KMGT]i)?")
 _TOLERATION = re.compile(
     rf"(?P<key>{_LABEL_KEY.pattern})(=(?P<value>[\w.-]*))?(:(?P<effect>NoSchedule|PreferNoSchedule|NoExecute))?"
 )
+# Such as amd.com/gpu, gpu.intel.com/i915, habana.ai/gaudi and nvidia.com/mig-1g.5gb, but not shares of a GPU's memory.
+_ACCELERATOR = re.compile(r"amd\.com/.+|.+/(v?gpu(\.shared)?|i915|xe|gaudi|tpu|neuron\w*|Ascend\w+|mig-.+)")
 _TEMPORARY_VOLUMES = {"emptyDir", "ephemeral", "configMap", "secret", "projected", "downwardAPI", "image"}
 POD_FIELDS = {"POD_IP": "status.podIP", "POD_NODE": "spec.nodeName"}
 OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", *POD_FIELDS)
@@ -238,6 +240,18 @@ def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any], warn: Calla
             f"{subject} is relative to the image's WORKDIR, and its checkpoints are lost with the pods unless "
             f"that puts it in {' or '.join(writable)}: give an absolute path to be sure"
         )
+
+
+def warn_of_uncounted_accelerators(pod: Mapping[str, Any], warn: Callable[[str], None]) -> None:
+    """Warn if a node pod with this spec, which runs one rank only by default, has devices for more."""
+    [container] = pod["containers"]
+    resources = container["resources"]
+    for name, amount in (resources.get("requests", {}) | resources.get("limits", {})).items():
+        if _ACCELERATOR.fullmatch(name) and str(amount) not in ("0", "1"):
+            warn(
+                f"each node has {amount} of {name} but runs one rank, because only {GPU} is counted: "
+                "set --nproc-per-node"
+            )
 
 
 def _is_read_only(mount: Mapping[str, Any], volume: Mapping[str, Any]) -> bool:

@@ -12,19 +12,19 @@ import re
 from collections.abc import Iterator
 
 HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV, errno.ESTALE})
-HARDWARE_TEXT = re.compile(r"CUDA error|CUBLAS_STATUS|CUDNN_STATUS|NCCL", re.I)
+HARDWARE_TEXT = re.compile(r"(CUDA|\bHIP) error|(CU|HIP)BLAS_STATUS|CUDNN_STATUS|NCCL", re.I)
 # How the driver and cuBLAS describe a broken device. Whichever library calls CUDA next adds its own prefix.
 BROKEN_DEVICE_TEXT = re.compile(
     r"uncorrectable (ECC|NVLink)|unspecified launch failure|the launch timed out|hardware stack error"
     r"|an illegal (memory access|instruction) was|invalid access of peer GPU memory"
-    r"|CUDA[^:]*: (unknown error|misaligned address)|the function failed to launch on the GPU",
+    r"|(CUDA|\bHIP\b)[^:]*: (unknown error|misaligned address)|the function failed to launch on the GPU",
     re.I,
 )
 # An index error in the script. Some PyTorch releases end every CUDA error with advice on "device-side assertions".
 DEVICE_ASSERT_TEXT = re.compile(r"device-side assert\b", re.I)
 OUT_OF_MEMORY_TEXT = re.compile(r"out of memory", re.I)  # the script's batch is too large
 # CUDA's errors 900 to 908: a call has broken the rules of a graph's capture.
-CAPTURE_TEXT = re.compile(r"CUDA error: .*captur(e|ing)")
+CAPTURE_TEXT = re.compile(r"(CUDA|HIP) error: .*captur(e|ing)")
 # What a healthy GPU reports after reading an aborted collective's output, or a dead peer's memory.
 AFTER_ABORT_TEXT = re.compile(r"device-side assert\b|illegal memory access|launch failure|peer", re.I)
 PEER_TEXT = re.compile(

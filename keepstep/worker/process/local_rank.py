@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.core.devices import GpuReference, visible_devices
+from keepstep.core.devices import OTHER_VENDORS_DEVICES, GpuReference, visible_devices
 
 DEV = Path("/dev")
-# AMD, Habana, TPU and Trainium devices, which CUDA_VISIBLE_DEVICES is not known to reorder, and
-# GPUs under WSL, which have no /dev/nvidiaN to count.
-OTHER_ACCELERATORS = ("kfd", "accel*", "neuron*", "dxg")
+# CUDA_VISIBLE_DEVICES is not known to reorder other vendors' devices. GPUs under WSL have no /dev/nvidiaN to count.
+OTHER_ACCELERATORS = (*OTHER_VENDORS_DEVICES, "dxg")
 
 
 class GpuTarget(NamedTuple):

@@ -242,3 +242,28 @@ def test_rank_gets_its_group_rank_as_the_pods_index(
     spare_pod = {entry["name"]: entry.get("value", "") for entry in agent["env"]} | dict.fromkeys(names, "2")
     seen = worker_environment(spec(world_size=2, ranks_per_node=1), replace(PLACE, rank=1), "", spare_pod)
     assert [seen[name] for name in names] == ["1", "1", "1"]
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        ("--pod-template=amd.yaml", "8 of amd.com/gpu"),
+        ("--resource=habana.ai/gaudi=4", "4 of habana.ai/gaudi"),
+        ("--resource=nvidia.com/mig-1g.5gb=2", "2 of nvidia.com/mig-1g.5gb"),
+        ("--pod-template=amd.yaml --nproc-per-node=1", None),
+        ("--resource=amd.com/gpu=1 --resource=rdma/hca=8 --resource=nvidia.com/gpumem=3000", None),
+        ("--gpus-per-node=8", None),
+    ],
+)
+def test_accelerators_without_ranks_get_a_warning(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    options: str,
+    warning: str | None,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("amd.yaml").write_text("spec: {containers: [{resources: {limits: {amd.com/gpu: 8}}}]}")
+    assert run([*SUBMIT, "--dry-run", *options.split(), "train.py"]) == 0
+    messages = capsys.readouterr().err
+    assert f"{warning} but runs one rank" in messages if warning else not messages

@@ -16,13 +16,15 @@ from keepstep.worker.process.error_classifier import hardware_cause, is_hardware
         ("uncorrectable ECC error encountered", True),
         ("unspecified launch failure", True),
         ("device-side assert triggered", False),
+        ("initialization error", True),
         ("out of memory", False),
         ("operation failed due to a previous error during capture", False),
         ("operation not permitted when stream is capturing", False),
     ],
 )
-def test_cause_decides_whether_the_hardware_is_blamed(cause, advice, expected):
-    assert is_hardware(RuntimeError(f"CUDA error: {cause}\n{advice}")) is expected
+@pytest.mark.parametrize("runtime", ["CUDA", "HIP"])
+def test_cause_decides_whether_the_hardware_is_blamed(runtime, cause, advice, expected):
+    assert is_hardware(RuntimeError(f"{runtime} error: {cause}\n{advice}")) is expected
 
 
 @pytest.mark.parametrize(
@@ -35,6 +37,8 @@ def test_cause_decides_whether_the_hardware_is_blamed(cause, advice, expected):
         ("in function cublas_gemm: cuBLAS Error: the function failed to launch on the GPU", True),
         ("Triton Error [CUDA]: invalid argument", False),
         ("Triton Error [CUDA]: device-side assert triggered", False),
+        ("Triton Error [HIP]: unknown error", True),
+        ("membership error: unknown error", False),
         ("the tokenizer failed: unknown error", False),
     ],
 )
