@@ -24,6 +24,7 @@ spec:
                   terminationGracePeriodSeconds: 300 # time to migrate the ranks of an evicted pod
                   automountServiceAccountToken: false
                   enableServiceLinks: false
+                  shareProcessNamespace: true # the pause container then reaps the children of killed workers
                   securityContext:
                     runAsNonRoot: true
                     runAsUser: 1000

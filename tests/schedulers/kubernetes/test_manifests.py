@@ -112,6 +112,9 @@ def test_kubeflow_example_replaces_a_killed_rank(cluster: Cluster, prefork: None
         return bool(status.get("succeeded") == trainer["numNodes"])
 
     cluster.wait_for(ended, "the end of the job", timeout_s=600)
+    assert all(pod["spec"].get("shareProcessNamespace") for pod in cluster.list("pods")), (
+        "zombies would remain"
+    )
     output = "".join(map(cluster.logs, cluster.list("pods")))
     assert "2 ranks, 1 spare" in output and "1 incident, 0 steps lost" in output, output
     folders = (cluster.folder / "pods" / cluster.namespace).glob("*/volumes/**/reports")
