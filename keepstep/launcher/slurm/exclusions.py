@@ -147,7 +147,7 @@ def readmit_to_queued_jobs(machine: str, run_dirs: Iterable[Path], warn: jobs.Wa
             try:
                 if (record := jobs.describe(file.stem)) is None:
                     queued.remember(())
-                elif record.state == "PENDING":
+                elif record.is_queued:
                     queued.update(queued.own_excluded(), queued.machines() - {machine})
             except SchedulerError as error:
                 warn(f"Slurm job {file.stem} may still avoid {machine}: {error}")

@@ -129,10 +129,8 @@ class _Task:
     def _is_obsolete(self, record: jobs.JobRecord | None) -> bool:
         if record is None:
             return False
-        # The ranks of a job that is being cancelled may still be saving.
-        return record.restarts != self._attempt.restarts or not (
-            record.is_active or record.state == "COMPLETING"
-        )
+        # The ranks of a job that is COMPLETING may still be saving.
+        return record.restarts != self._attempt.restarts or record.is_queued or record.has_ended
 
     def _save(self, agent: Daemon) -> None:
         """Have the controller that replaces the batch host's save a checkpoint and stop the job."""

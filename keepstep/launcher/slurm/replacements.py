@@ -22,7 +22,12 @@ from keepstep.launcher.slurm.requeue import LogLine
 from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.slurm import jobs
-from keepstep.platforms.slurm.batch_script import BatchOptions, batch_script, replacement_options
+from keepstep.platforms.slurm.batch_script import (
+    WHOLE_JOB_VARIABLES,
+    BatchOptions,
+    batch_script,
+    replacement_options,
+)
 
 LIST_INTERVAL_S = 10.0
 REPAIR_INTERVAL_S = 30.0
@@ -121,8 +126,9 @@ class Replacements:
             log_dir=str(self._attempt.folder),
         )
         command = [*node.COMMAND, str(self._attempt.file)]
+        script = batch_script((), os.getcwd(), self._options.setup, [command])
         try:
-            job = jobs.submit(batch_script((), os.getcwd(), self._options.setup, [command]), options)
+            job = jobs.submit(script, options, unset_variables=WHOLE_JOB_VARIABLES)
         except SchedulerError as error:
             self._rejection = str(error)
             self._avoided_at_rejection = avoided

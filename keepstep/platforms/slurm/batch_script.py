@@ -34,8 +34,13 @@ _RESERVED = {
 }
 # These describe the job as a whole, so a replacement node does not inherit them.
 _WHOLE_JOB = (
-    *("nodelist", "nodefile", "exclude", "dependency", "begin", "deadline", "hold", "licenses"),
+    *("nodelist", "nodefile", "dependency", "begin", "deadline", "hold", "licenses"),
     *("output", "error", "mail-type", "mail-user", "time-min", "switches", "contiguous"),
+    *("segment", "spread-segments", "consolidate-segments"),
+)
+WHOLE_JOB_VARIABLES = (
+    *("SBATCH_REQ_SWITCH", "SBATCH_WAIT4SWITCH"),
+    *("SBATCH_SEGMENT_SIZE", "SBATCH_SPREAD_SEGMENTS", "SBATCH_CONSOLIDATE_SEGMENTS"),
 )
 _PART_OF_NODE = ("cpus-per-task", "cpus-per-gpu", "oversubscribe")
 _MEMORY = ("mem", "mem-per-cpu", "mem-per-gpu")
@@ -131,7 +136,7 @@ def replacement_options(
         f"--job-name={name}",
         "--nodes=1",
         *_node_options(submission, options),
-        *(option for option in options.sbatch if _name(option) not in _WHOLE_JOB),
+        *filter(None, map(_for_one_node, options.sbatch)),
         *([f"--exclude={excluded}"] if excluded else []),
         "--no-requeue",
         "--output=" + output.replace("\\", "\\\\"),
@@ -155,6 +160,18 @@ def batch_script(
             f"exec {command}\n",
         ]
     )
+
+
+def _for_one_node(option: str) -> str | None:
+    """Return the form in which a replacement inherits an option, if it does. sbatch accepts abbreviated names."""
+    name = _name(option)
+    if name == "exclude" or any(whole.startswith(name) for whole in _WHOLE_JOB):
+        return None
+    if "constraint".startswith(name):
+        # "[a*2&b*4]" asks for numbers of nodes with each feature. One node may have either.
+        alternatives = re.sub(r"\*[0-9]+&(?=[^\[]*\])", "|", option)
+        return re.sub(r"\*[0-9]+", "", alternatives)
+    return option
 
 
 def _node_options(submission: Submission, options: BatchOptions) -> list[str]:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
+from keepstep import clock
 from keepstep.inputs.messages import quoted
 from keepstep.platforms.api import SchedulerError, call_scheduler
 from keepstep.platforms.slurm.allocation import node_names
 
 QUERY_TIMEOUT_S = 15.0
+# Newer releases give a job its reason for waiting only when the scheduler runs, by default within 3 s.
+REASON_TIMEOUT_S = 5.0
+REASON_POLL_S = 0.5
 # A user's default filters would hide jobs, and an allocation's variables would constrain a job submitted from it.
 _FOREIGN = ("SQUEUE_", "SCANCEL_", "SINFO_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
 _NEEDED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
@@ -21,6 +26,21 @@ _NEVER_STARTS = re.compile(
     r"Partition(TimeLimit|NodeLimit|Config)|BadConstraints|PerJob|NotAllowed|Invalid(QOS|Acc)"
 )
 _SIGKILL_STATUS = ("9", "0:9")  # squeue prints a wait status, or CODE:SIGNAL in later releases
+# A later release may add states. Those count as neither active, queued nor ended.
+_ACTIVE = ("RUNNING", "SUSPENDED", "STOPPED", "RESIZING", "CONFIGURING", "SIGNALING")
+_QUEUED = (
+    "PENDING",
+    "EXPEDITING",
+    "REQUEUED",
+    "REQUEUE_FED",
+    "REQUEUE_HOLD",
+    "RESV_DEL_HOLD",
+    "SPECIAL_EXIT",
+)
+_ENDED = (
+    *("COMPLETED", "CANCELLED", "FAILED", "TIMEOUT", "NODE_FAIL", "PREEMPTED"),
+    *("BOOT_FAIL", "DEADLINE", "OUT_OF_MEMORY", "REVOKED"),
+)
 
 Warn = Callable[[str], None]
 
@@ -44,7 +64,16 @@ class JobRecord:
 
     @property
     def is_active(self) -> bool:
-        return self.state in ("RUNNING", "SUSPENDED", "STOPPED", "RESIZING", "CONFIGURING", "SIGNALING")
+        return self.state in _ACTIVE
+
+    @property
+    def is_queued(self) -> bool:
+        return self.state in _QUEUED
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the state is final. A job that is COMPLETING may still go back into the queue."""
+        return self.state in _ENDED
 
     def has_lost(self, batch_host: str) -> bool:
         """Return whether the batch host has failed. With --no-kill, the job then fails or runs without its script."""
@@ -62,10 +91,10 @@ class ListedJob:
     reason: str
 
 
-def submit(script: str, options: Sequence[str]) -> str:
+def submit(script: str, options: Sequence[str], *, unset_variables: Collection[str] = ()) -> str:
     """Submit a batch script and return the job id. Unlike #SBATCH lines, `options` override SBATCH_ variables."""
     try:
-        answer = call_slurm("sbatch", "--parsable", *options, stdin=script)
+        answer = call_slurm("sbatch", "--parsable", *options, stdin=script, unset_variables=unset_variables)
     except SchedulerError as error:
         if error.timed_out or "timed out" in error.stderr:
             raise SchedulerError(f"{error}. The job may have been queued: see squeue --me") from None
@@ -87,17 +116,30 @@ def submit_if_schedulable(script: str, options: Sequence[str]) -> str:
     if os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS"):
         return job  # on this cluster, the id may be another job's
     try:
-        record = describe(job)
-    except SchedulerError:
+        reason = _why_never_starts(job)
+    except (SchedulerError, KeyboardInterrupt):
         return job  # it is queued, and nothing is known against it
-    if record is not None and record.state == "PENDING" and _NEVER_STARTS.search(record.reason):
-        problem = f"Slurm cannot schedule this job ({record.reason})"
+    if reason is not None:
+        problem = f"Slurm cannot schedule this job ({reason})"
         try:
             cancel(job)
         except SchedulerError as error:
             raise SchedulerError(f"{problem}, and {error}: run scancel {job}") from None
         raise SchedulerError(f"{problem}: check the limits of its partition, account and QOS")
     return job
+
+
+def _why_never_starts(job: str) -> str | None:
+    """Wait briefly for the scheduler to examine a new job, and return its reason if that is permanent."""
+    until_s = clock.running_s() + REASON_TIMEOUT_S
+    while (record := describe(job)) is not None and record.is_queued:
+        if _NEVER_STARTS.search(record.reason):
+            # With several partitions, the reason concerns only the one that the scheduler tried last.
+            return None if "," in _squeue("--jobs", job, "--format", "%P") else record.reason
+        if record.reason != "None" or clock.running_s() >= until_s:
+            break
+        time.sleep(REASON_POLL_S)
+    return None
 
 
 def describe(job: str) -> JobRecord | None:
@@ -164,11 +206,13 @@ def _squeue(*arguments: str) -> str:
     return call_slurm("squeue", "--all", "--noheader", *arguments)
 
 
-def call_slurm(*command: str, stdin: str = "") -> str:
+def call_slurm(*command: str, stdin: str = "", unset_variables: Collection[str] = ()) -> str:
     """Run a command without the caller's filters and formats, and return its output. Times are Unix times."""
     environ = {
         name: value for name, value in os.environ.items() if name in _NEEDED or not name.startswith(_FOREIGN)
     }
+    for name in unset_variables:
+        environ.pop(name, None)
     if command[0] == "sbatch":  # a site's submission filter can be slow
         environ |= {name: os.environ[name] for name in ("SLURM_CLUSTERS",) if name in os.environ}
         return call_scheduler(command, stdin=stdin, environ=environ)

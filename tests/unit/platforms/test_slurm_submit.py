@@ -9,9 +9,14 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.launcher.slurm.replacements import members_of
-from keepstep.platforms.api import Submission
+from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.slurm import jobs
-from keepstep.platforms.slurm.batch_script import BatchOptions, batch_script, replacement_options
+from keepstep.platforms.slurm.batch_script import (
+    WHOLE_JOB_VARIABLES,
+    BatchOptions,
+    batch_script,
+    replacement_options,
+)
 from keepstep.platforms.slurm.container import SlurmContainer
 
 
@@ -132,15 +137,72 @@ def test_submitted_script_is_kept_and_holds_no_token(
     assert script.startswith("#!/bin/bash\n") and "a-token" not in script
 
 
-def test_replacement_gets_the_same_kind_of_node_but_not_the_jobs_conditions() -> None:
+def fake_queue(reasons: list[str], partitions: str = "short") -> None:
+    """Queue job 812, whose reason changes with each query until the last."""
+    fake("sbatch", "echo 812")
+    fake("scancel", ": >cancelled")
+    lines = [f'case "$*" in *%P) echo {partitions}; exit;; esac']
+    for number, reason in enumerate(reasons[:-1]):
+        lines.append(f"[ -e {number} ] || {{ : >{number}; echo 'PENDING|{reason}|0||0|N/A'; exit; }}")
+    fake("squeue", "\n".join([*lines, f"echo 'PENDING|{reasons[-1]}|0||0|N/A'"]))
+
+
+def test_job_is_withdrawn_for_a_reason_that_comes_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(jobs, "REASON_POLL_S", 0)
+    fake_queue(["None", "None", "PartitionTimeLimit"])
+    with pytest.raises(SchedulerError, match="PartitionTimeLimit"):
+        jobs.submit_if_schedulable("", [])
+    assert Path("cancelled").exists()
+
+
+@pytest.mark.parametrize(
+    ("reason", "partitions"), [("None", "short"), ("Priority", "short"), ("PartitionTimeLimit", "short,long")]
+)
+def test_job_that_may_start_stays_queued(
+    monkeypatch: pytest.MonkeyPatch, reason: str, partitions: str
+) -> None:
+    monkeypatch.setattr(jobs, "REASON_TIMEOUT_S", 0)
+    fake_queue([reason], partitions)
+    assert jobs.submit_if_schedulable("", []) == "812"
+    assert not Path("cancelled").exists()
+
+
+def options_of_replacement(*further: str) -> list[str]:
     submission = Submission(
         name="demo", named=True, nodes=4, spare_nodes=1, ranks_per_node=8, gpus_per_node=8, flags=(),
         script="train.py", args=(), dry_run=False,
     )  # fmt: skip
-    further = ("--constraint=h100", "--nodelist=n[1-5]", "--dependency=singleton", "--exclude=n9")
-    found = replacement_options(
+    return replacement_options(
         submission, BatchOptions(sbatch=further), name="s", avoid=["n2"], log_dir="/1%"
     )
+
+
+@pytest.mark.parametrize(
+    ("option", "inherited"),
+    [
+        ("--segment=16", set()),
+        ("--seg=16", set()),
+        ("--spread-segments", set()),
+        ("--depend=singleton", set()),
+        ("--constraint=h100*4&ib", {"--constraint=h100&ib"}),
+        ("--constraint=ib&[(a&b)*2&c*14]", {"--constraint=ib&[(a&b)|c]"}),
+        ("--comment=a*2", {"--comment=a*2"}),
+    ],
+)
+def test_replacement_inherits_nothing_that_needs_several_nodes(option: str, inherited: set[str]) -> None:
+    assert {*options_of_replacement(option)} - {*options_of_replacement()} == inherited
+
+
+def test_only_a_replacement_loses_the_variables_of_the_whole_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SBATCH_SEGMENT_SIZE", "16")
+    fake("sbatch", "echo ${SBATCH_SEGMENT_SIZE:-1}")
+    assert jobs.submit("", []) == "16"
+    assert jobs.submit("", [], unset_variables=WHOLE_JOB_VARIABLES) == "1"
+
+
+def test_replacement_gets_the_same_kind_of_node_but_not_the_jobs_conditions() -> None:
+    further = ("--constraint=h100", "--nodelist=n[1-5]", "--dependency=singleton", "--exclude=n9")
+    found = options_of_replacement(*further)
     assert {"--nodes=1", "--gpus-per-node=8", "--constraint=h100", "--exclude=n9,n2"} <= {*found}
     assert "--output=/1%%/spare-%j.out" in found
     assert not {*further[1:]} & {*found}
