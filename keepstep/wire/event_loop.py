@@ -1,11 +1,119 @@
-"""The event loop of controllers, agents and launchers, whose timeouts leave out the pauses of the process."""
+"""The event loop of controllers, agents and launchers, whose timeouts leave out the pauses of the process.
+
+Code on this loop touches no file that may be on a file server, starts no program and imports no module. It uses
+`asyncio.to_thread` for that, or a `FileThread` if the calls must keep their order.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
+import queue
+import selectors
+import threading
 import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, TypeVar
 
 from keepstep import clock
+
+MAX_THREADS_PER_FUNCTION = 16
+EXIT_WAIT_S = 5.0
+
+T = TypeVar("T")
+
+
+class _DaemonThreads:
+    """Replaces asyncio's thread pool, which calls on dead storage would exhaust, and which is joined at exit.
+
+    Each function has its own limit. Further calls of it wait for a thread, and leave nothing behind if cancelled.
+    """
+
+    def __init__(self) -> None:
+        self.running: set[asyncio.Future[Any]] = set()
+        self._limits: dict[str, asyncio.Semaphore] = defaultdict(
+            partial(asyncio.Semaphore, MAX_THREADS_PER_FUNCTION)
+        )
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._count = 0
+
+    async def call(self, function: Callable[[], T]) -> T:
+        limit = self._limits[_name_of(function)]
+        await limit.acquire()
+        if len(self.running) == self._count:
+            try:
+                threading.Thread(target=self._work, name="keepstep-blocking", daemon=True).start()
+            except RuntimeError:  # the user's limit of processes is reached
+                limit.release()
+                raise
+            self._count += 1
+        result: Future[T] = Future()
+        running = asyncio.wrap_future(result)
+        self.running.add(running)
+        running.add_done_callback(self.running.discard)
+        running.add_done_callback(lambda _: limit.release())
+        self._calls.put(partial(call_into, result, function))
+        return await outcome_of(running)
+
+    def close(self) -> None:
+        for _ in range(self._count):
+            self._calls.put(None)
+
+    def _work(self) -> None:
+        while (call := self._calls.get()) is not None:
+            call()
+            del call  # an idle thread must not keep its last result alive
+
+
+def _name_of(function: Callable[..., object]) -> str:
+    while isinstance(function, partial):
+        # `asyncio.to_thread` passes its function as the first argument of `Context.run`.
+        has_context = isinstance(getattr(function.func, "__self__", None), contextvars.Context)
+        function = function.args[0] if has_context else function.func
+    return getattr(function, "__qualname__", "")
+
+
+def call_into(result: Future[T], function: Callable[[], T]) -> None:
+    """Call `function`, and give its return value or exception to `result`."""
+    try:
+        value = function()
+    except BaseException as error:
+        result.set_exception(error)
+    else:
+        result.set_result(value)
+
+
+async def outcome_of(call: asyncio.Future[T], undo: Callable[[T], object] = lambda _: None) -> T:
+    """Await a call that cannot be interrupted. If the wait is cancelled, pass its late result to `undo`."""
+
+    def discard(_: object) -> None:
+        if not call.cancelled() and call.exception() is None:
+            undo(call.result())
+
+    try:
+        await asyncio.wait([call])
+    except asyncio.CancelledError:
+        call.add_done_callback(discard)
+        raise
+    return call.result()
+
+
+def in_background(function: Callable[..., object], *arguments: object) -> None:
+    """Begin a call in a thread, and ignore its outcome."""
+    call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+    call.add_done_callback(lambda _: call.cancelled() or call.exception())
+
+
+async def result_within(timeout_s: float, function: Callable[..., T], *arguments: object) -> T | None:
+    """Call `function` in a thread. After `timeout_s`, leave it running and return None."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await asyncio.to_thread(function, *arguments)
+    return None
 
 
 class DaemonLoop(asyncio.SelectorEventLoop):
@@ -14,6 +122,24 @@ class DaemonLoop(asyncio.SelectorEventLoop):
     A blocked or starved loop reads no messages, so the clock stops then too, for all threads. A wait that blocks
     the loop must therefore use `clock.wait`, or take its deadline from `time.monotonic`.
     """
+
+    def __init__(self, selector: selectors.BaseSelector | None = None) -> None:
+        self._threads = _DaemonThreads()
+        super().__init__(selector)
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        if executor is not None:
+            return super().run_in_executor(executor, func, *args)
+        return self.create_task(self._threads.call(partial(func, *args)))
+
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait up to EXIT_WAIT_S for the calls that have begun."""
+        if self._threads.running:
+            await asyncio.wait(self._threads.running, timeout=EXIT_WAIT_S)
+
+    def close(self) -> None:
+        super().close()
+        self._threads.close()
 
     def time(self) -> float:
         return clock.running_s()
