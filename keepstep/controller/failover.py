@@ -406,8 +406,10 @@ class Replicator:
         return found[: max(1, sum(size <= MAX_BATCH_BYTES for size in sizes))], before
 
     def _read(self, after: int) -> list[LedgerEntry]:
-        with LedgerReader(self._ledger.path) as reader:  # a separate connection, because ours may be writing
-            return reader.entries(after, most=MAX_BATCH_ENTRIES + 1)
+        # A reader also sees entries whose write is not finished, and may still fail.
+        most = min(MAX_BATCH_ENTRIES + 1, self._ledger.tip[0] - after)
+        with LedgerReader(self._ledger.path) as reader:
+            return reader.entries(after, most=max(most, 0))
 
 
 def join_with_or(names: Sequence[str]) -> str:

@@ -89,7 +89,7 @@ def open_run(
     `spec` must match the stored job in its identifying fields. `job` is the job name, if the user gave one.
     If `token` is None, it is read from the run directory.
     """
-    ledger = Ledger(run_dir.ledger)  # raises if another controller holds the lock
+    ledger = Ledger(run_dir.ledger, take_over=True)  # raises if another controller holds the lock
     try:
         entries = tuple(ledger.entries())
         check = ledger.verify()
@@ -117,8 +117,8 @@ def open_run(
 
 
 def has_ended(ledger: Ledger) -> bool:
-    """Return whether the ledger records the job's end, after which it must not be resumed."""
-    return ledger.first("end") is not None
+    """Return whether this controller has recorded the job's end, after which it must not be resumed."""
+    return "end" in ledger.kinds_written
 
 
 def read_job_file(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:

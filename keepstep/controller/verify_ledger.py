@@ -6,7 +6,6 @@ that was logged earlier, which a rewritten chain cannot contain. docs/reference/
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import pathlib
@@ -49,22 +48,23 @@ def first_flaw(entries: Sequence[Row], head: tuple[int, str], heads: Sequence[st
         return f"entry {len(entries) + 1} is missing: the ledger ends with {len(entries)}, {head[0]} were written"
     if tuple(head) != (len(entries), previous):
         return f"entry {len(entries)} does not match the ledger's head"
-    for known in heads:
-        if not any(entry[5].startswith(known) for entry in entries):
-            return f"no entry has the hash {known}, which was printed earlier: the chain was rewritten"
+    if absent := [known for known in heads if not any(entry[5].startswith(known) for entry in entries)]:
+        return f"no entry has the hash {absent[0]}, which was printed earlier: the chain was rewritten"
     return None
 
 
 def read(path: str) -> tuple[list[Row], tuple[int, str]]:
-    """Read all entries and the head, (0, "") if missing, in one snapshot. Safe while the job is writing."""
+    """Read all entries and the head, (0, "") if missing, in one snapshot, which the open cursor `rows` holds."""
     file = pathlib.Path(path).resolve()
-    uri = file.as_uri() + ("?mode=ro" if pathlib.Path(f"{file}-wal").exists() else "?mode=ro&immutable=1")
-    with contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
-        db.text_factory = lambda text: text.decode("utf-8", "replace")  # bad UTF-8 fails the hash check
-        db.execute("BEGIN")
-        rows = db.execute("SELECT sequence, time_ns, kind, body, previous, hash FROM entries ORDER BY 1")
-        head = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone()
-        return rows.fetchall(), head or (0, "")
+    tail = b"".join(near.read_bytes() for near in file.parent.iterdir() if near.name == f"{file.name}-tail")
+    lines = [line for line in tail.split(b"\n")[:-1] if b"\0" not in line]  # without an unfinished write
+    has_wal, has_shm = (pathlib.Path(f"{file}-{end}").exists() for end in ("wal", "shm"))  # up to release 0.5
+    db = sqlite3.connect(f"{file.as_uri()}?mode=ro&immutable={not has_wal}&readonly_shm={has_shm}", uri=True)
+    db.text_factory = lambda text: text.decode("utf-8", "replace")  # bad UTF-8 fails the hash check
+    rows = db.execute("SELECT sequence, time_ns, kind, body, previous, hash FROM entries ORDER BY 1")
+    head = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone() or (0, "")
+    newer = [tuple(row) for line in lines for row in json.loads(line) if row[0] > head[0]]
+    return [*rows, *newer], (newer[-1][0], newer[-1][5]) if newer else head
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ ends), logs/, reports/, evidence/.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import pwd
@@ -192,6 +193,15 @@ class RunDirectory:
         return found if dead or elsewhere or _alive(found.pid) else None
 
 
+def refresh_names(folder: Path) -> None:
+    """Make the files that other machines have created in `folder` visible.
+
+    An NFS client remembers for up to a minute that a name was absent, unless its directory is listed.
+    """
+    with contextlib.suppress(OSError):
+        os.listdir(folder)
+
+
 def new_token() -> str:
     """Generate the secret that authenticates all connections of one job."""
     return secrets.token_urlsafe(32)
@@ -214,7 +224,15 @@ def newest_run(parent: Path = DEFAULT_PARENT, *, include_agent_only: bool = Fals
             f"no run found under {parent}/: specify the run directory (--run DIR), or query the "
             "controller: keepstep status --join HOST:PORT --token-file FILE"
         )
-    return RunDirectory(max(runs, key=lambda path: path.stat().st_mtime))
+    return RunDirectory(max(runs, key=_start_or_end_s))
+
+
+def _start_or_end_s(run: Path) -> float:
+    """Return when a run's controller started, or when the run ended. A running job keeps changing its directory."""
+    try:
+        return RunDirectory(run).address_file.stat().st_mtime
+    except OSError:
+        return run.stat().st_mtime
 
 
 def owner_of(path: Path) -> str:

@@ -1,17 +1,18 @@
-"""The ledger: an append-only, hash-chained SQLite table with one writer and any number of readers.
+"""The ledger: an append-only, hash-chained log with one writer, and readers on any machine.
 
 An entry is durable when `append` returns. Each entry's hash covers the previous hash, so `verify` detects
-altered, removed or reordered entries. This module does not interpret the entries.
+altered, removed or reordered entries. This module does not interpret the entries. `files.py` has the stored form.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import json
+import logging
 import os
 import sqlite3
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,33 +21,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from keepstep.controller.verify_ledger import GENESIS, entry_hash, first_flaw
+from keepstep.controller.verify_ledger import Row, entry_hash, first_flaw
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.rundir import AccessDeniedError
+from keepstep.ledger import files, writer_lock
+from keepstep.ledger.files import LedgerRows
+from keepstep.ledger.rundir import AccessDeniedError, refresh_names
+from keepstep.ledger.writer_lock import LockLostError, WriterLock
 
-FORMAT_VERSION = 1
-APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
-MAX_ENTRY_BYTES = 64 << 20  # for readers; far above the largest entry that a controller writes
+MERGE_INTERVAL_S = 2.0
+MERGE_BYTES_PER_S = 100_000  # a merge copies the database, so a large one is merged less often
+MAX_TAIL_BYTES = 1 << 20  # a longer tail is started anew after a merge
 
-_SELECT = "SELECT sequence, time_ns, kind, body, previous, hash FROM entries"
-_SCHEMA = f"""
-CREATE TABLE entries (
-    sequence INTEGER PRIMARY KEY,
-    time_ns  INTEGER NOT NULL,
-    kind     TEXT NOT NULL,
-    body     TEXT NOT NULL,
-    previous TEXT NOT NULL,
-    hash     TEXT NOT NULL
-);
-CREATE TABLE head (only INTEGER PRIMARY KEY CHECK (only = 1), sequence INTEGER NOT NULL, hash TEXT NOT NULL);
-INSERT INTO head VALUES (1, 0, '{GENESIS}');
-CREATE TRIGGER entries_are_never_changed BEFORE UPDATE ON entries
-BEGIN SELECT RAISE(ABORT, 'the ledger is append-only'); END;
-CREATE TRIGGER entries_are_never_removed BEFORE DELETE ON entries
-BEGIN SELECT RAISE(ABORT, 'the ledger is append-only'); END;
-PRAGMA application_id = {APPLICATION_ID};
-PRAGMA user_version = {FORMAT_VERSION};
-"""
+log = logging.getLogger("keepstep.ledger")
 
 
 class LedgerWriteFailed(KeepstepError):  # noqa: N818 - past tense, like the event it becomes
@@ -104,23 +90,62 @@ def _to_json(value: object) -> object:
 
 
 class Ledger:
-    """The single writer of a ledger. Raises UsageError if the file is locked, unwritable or not a ledger."""
+    """The single writer of a ledger. Raises KeepstepError if the file is locked, unwritable or not a ledger.
 
-    def __init__(self, path: Path, *, clock_ns: Callable[[], int] = time.time_ns) -> None:
+    Two threads renew the lock and merge the tail into the database, and an append waits for neither.
+
+    Args:
+        take_over: See `WriterLock`.
+    """
+
+    def __init__(
+        self, path: Path, *, clock_ns: Callable[[], int] = time.time_ns, take_over: bool = False
+    ) -> None:
         self.path = path
+        self._file = path.resolve()
         self._clock_ns = clock_ns
         self.entries_written = self.writes = 0  # by this process
+        self.kinds_written: set[str] = set()
         self.write_seconds = 0.0
-        self._lock_fd = _take_writer_lock(path)
+        self._tail_fd: int | None = None  # None: the next append starts a new tail
+        self._tail_bytes = 0
+        self._tail_rows: list[Row] = []  # only replaced or extended, because the merging thread copies it
+        self._has_warned = False
+        self._writing = threading.Lock()
+        self._closing = threading.Event()
+        with contextlib.ExitStack() as on_failure:
+            try:
+                self._lock = WriterLock(self._file, take_over=take_over)
+                on_failure.callback(self._lock.release)
+                stored = self._open()
+            except (sqlite3.Error, OSError) as error:
+                raise UsageError(f"cannot write a ledger in {path.parent}: {_reason(error)}") from None
+            on_failure.pop_all()
+        self.tip = stored.head  # sequence and hash of the latest entry
+        self._tail_rows = stored.tail
+        self._merged = self.tip[0] - len(stored.tail)  # the database's last sequence
+        self._threads = [
+            threading.Thread(target=work, name="keepstep-ledger", daemon=True)
+            for work in (self._keep_lock, self._keep_merging)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def _open(self) -> LedgerRows:
+        files.remove_unfinished(self._file)
         try:
-            self._db = _connect(path, read_only=False)
-            _prepare(self._db, path)
-            self.tip = _read_head(self._db)  # sequence and hash of the latest entry
-            if not self.tip[1]:
-                raise UsageError(f"{path} cannot be written: the ledger's head is missing")
-        except BaseException:
-            os.close(self._lock_fd)
-            raise
+            with self._file.open("r+b") as file:  # a cached size could be stale
+                is_new = not file.read(1)
+        except FileNotFoundError:
+            is_new = True
+        except PermissionError:
+            raise AccessDeniedError(self.path) from None
+        if is_new:
+            files.create_database(self._file, ())
+        with contextlib.closing(LedgerRows(self.path)) as stored:
+            if not stored.head[1]:
+                raise UsageError(f"{self.path} cannot be written: the ledger's head is missing")
+            return stored
 
     @property
     def head(self) -> str:
@@ -135,6 +160,14 @@ class Ledger:
         self, items: Iterable[tuple[str, Mapping[str, Any]]], time_ns: int | None = None
     ) -> list[LedgerEntry]:
         """Append entries atomically, in one transaction. `time_ns` defaults to the current time."""
+        with self._writing:
+            if self._closing.is_set():
+                raise LedgerWriteFailed(f"cannot write {self.path}: it has been closed")
+            return self._append_all(items, time_ns)
+
+    def _append_all(
+        self, items: Iterable[tuple[str, Mapping[str, Any]]], time_ns: int | None
+    ) -> list[LedgerEntry]:
         began_s = time.perf_counter()
         written: list[LedgerEntry] = []
         sequence, head = self.tip
@@ -147,37 +180,120 @@ class Ledger:
             written.append(entry)
             head = entry.hash
         try:
-            with self._db:
-                self._db.execute("BEGIN IMMEDIATE")
-                self._db.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", map(row_of, written))
-                self._db.execute("UPDATE head SET sequence = ?, hash = ?", (sequence, head))
-        except (sqlite3.Error, OSError) as error:
-            raise LedgerWriteFailed(f"cannot write {self.path}: {error}") from error
+            if written:
+                self._write([row_of(entry) for entry in written])
+        except (OSError, KeepstepError) as error:
+            raise LedgerWriteFailed(f"cannot write {self.path}: {_reason(error)}") from error
         self.tip = (sequence, head)
+        self.kinds_written.update(entry.kind for entry in written)
         self.entries_written += len(written)
         self.writes += 1
         self.write_seconds += time.perf_counter() - began_s
         return written
 
+    def _write(self, rows: Sequence[Row]) -> None:
+        """Append one line to the tail, which usually takes one write and one sync."""
+        try:
+            self._lock.confirm(max_age_s=2 * writer_lock.RENEW_S)
+        except LockLostError:
+            self._close_tail()
+            self._lock.regain(self._is_unchanged)
+        if self._tail_bytes > MAX_TAIL_BYTES and self._tail_rows[0][0] <= self._merged:
+            self._close_tail()
+        fd = self._start_tail() if self._tail_fd is None else self._tail_fd
+        line = files.tail_line(rows)
+        try:
+            done = 0
+            while done < len(line):
+                done += os.pwrite(fd, line[done:], self._tail_bytes + done)
+            os.fdatasync(fd)
+            self._lock.confirm(max_age_s=2 * writer_lock.RENEW_S)  # the write may have taken long
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.ftruncate(fd, self._tail_bytes)
+            self._close_tail()  # the descriptor may be stale, and a failed sync leaves the contents unknown
+            raise
+        self._tail_bytes += len(line)
+        self._tail_rows.extend(rows)
+
+    def _is_unchanged(self) -> bool:
+        with contextlib.closing(LedgerRows(self.path)) as stored:
+            return stored.head == self.tip
+
+    def _start_tail(self) -> int:
+        """Replace the tail by a new file, which late writes of an earlier writer cannot reach."""
+        merged = self._merged
+        rows = [row for row in self._tail_rows if row[0] > merged]
+        path = files.tail_of(self._file)
+        with files.replacing(path, like=self._file) as temporary:
+            size_bytes = temporary.write_bytes(b"".join(files.tail_line([row]) for row in rows))
+            self._lock.confirm()
+        self._tail_fd = os.open(path, os.O_WRONLY)
+        self._tail_bytes = size_bytes
+        self._tail_rows = rows
+        return self._tail_fd
+
+    def _close_tail(self) -> None:
+        if self._tail_fd is not None:
+            with contextlib.suppress(OSError):
+                os.close(self._tail_fd)
+            self._tail_fd = None
+
+    def _keep_lock(self) -> None:
+        while not self._closing.wait(writer_lock.RENEW_S):
+            self._lock.renew()
+
+    def _keep_merging(self) -> None:
+        size_bytes = 0
+        while not self._closing.wait(MERGE_INTERVAL_S + size_bytes / MERGE_BYTES_PER_S):
+            if self._merged < self.tip[0]:
+                self._merge()
+                with contextlib.suppress(OSError):
+                    size_bytes = self._file.stat().st_size
+
+    def _merge(self) -> None:
+        """Add the tail's rows to the database. After a failure they are still in the tail."""
+        rows = list(self._tail_rows)
+        try:
+            files.extend_database(self._file, rows, self._lock.confirm)
+        except (sqlite3.Error, OSError) as error:
+            if not self._has_warned:
+                log.warning(
+                    "cannot update %s (%s): keep %s with it, which has the newest entries",
+                    *(self.path, _reason(error), files.tail_of(self._file).name),
+                )
+            self._has_warned = True
+        else:
+            self._merged = rows[-1][0]
+            self._has_warned = False
+
     def entries(self, after: int = 0) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first."""
-        return list(_select(self._db, after))
+        return LedgerReader(self.path).entries(after)
 
     def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
-        return _first(self._db, kind)
+        return LedgerReader(self.path).first(kind)
 
     def verify(self) -> ChainVerification:
-        return _verify(self._db)
+        return LedgerReader(self.path).verify()
 
     def close(self) -> None:
-        """Checkpoint the write-ahead log, so that a finished ledger is a single file, and release the lock."""
-        try:
-            self._db.execute("PRAGMA journal_mode = DELETE")
-        except sqlite3.Error:
-            pass  # a reader has it open or the disk is full; the WAL file remains and no data is lost
-        self._db.close()
-        os.close(self._lock_fd)
+        """Merge the tail, so that a finished ledger is a single file, and release the lock."""
+        if self._closing.is_set():
+            return
+        self._closing.set()
+        for thread in self._threads:
+            thread.join()
+        with self._writing:  # its caller may have stopped waiting for an append
+            self._close_tail()
+        if self._merged < self.tip[0]:
+            self._merge()
+        if self._merged >= self.tip[0]:
+            with contextlib.suppress(OSError):
+                self._lock.confirm()
+                files.tail_of(self._file).unlink()
+        self._lock.release()
 
     def __enter__(self) -> Self:
         return self
@@ -189,22 +305,11 @@ class Ledger:
 
 
 def restore(path: Path, entries: Sequence[LedgerEntry]) -> None:
-    """Create a ledger from another ledger's entries, keeping their hashes unverified. Raises UsageError."""
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    db = _connect(temporary, read_only=False)
+    """Create a ledger from another ledger's entries, with unverified hashes. Raises LedgerWriteFailed."""
     try:
-        _prepare(db, temporary)
-        with db:
-            db.execute("BEGIN IMMEDIATE")
-            db.executemany("INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)", map(row_of, entries))
-            db.execute("UPDATE head SET sequence = ?, hash = ?", (entries[-1].sequence, entries[-1].hash))
-        db.execute("PRAGMA journal_mode = DELETE")  # leave a single file for the rename
-    except sqlite3.Error as error:
-        raise _not_usable(path, error) from None
-    finally:
-        db.close()
-    temporary.rename(path)
+        files.create_database(path.resolve(), [row_of(entry) for entry in entries])
+    except (sqlite3.Error, OSError) as error:
+        raise LedgerWriteFailed(f"cannot write {path}: {_reason(error)}") from None
 
 
 def row_of(entry: LedgerEntry) -> tuple[int, int, str, str, str, str]:
@@ -212,76 +317,62 @@ def row_of(entry: LedgerEntry) -> tuple[int, int, str, str, str, str]:
     return entry.sequence, entry.time_ns, entry.kind, entry.body, entry.previous, entry.hash
 
 
-def _take_writer_lock(path: Path) -> int:
-    """Lock the directory. Closing any descriptor of the database file itself would drop SQLite's own locks."""
-    try:
-        lock_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except OSError as error:
-        raise UsageError(f"cannot write a ledger in {path.parent}: {error.strerror}") from None
-    try:
-        fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
-        os.close(lock_fd)
-        raise UsageError(f"{path} is being written by another controller") from None
-    return lock_fd
-
-
-def _prepare(db: sqlite3.Connection, path: Path) -> None:
-    try:
-        db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA synchronous = FULL")
-        if db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0:
-            db.executescript("BEGIN IMMEDIATE;" + _SCHEMA + "COMMIT;")
-    except sqlite3.Error as error:
-        raise _not_usable(path, error) from None
-    _check_format(db, path)
+def _reason(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)
 
 
 # ---- a reader -------------------------------------------------------------------------------------
 
 
 class LedgerReader:
-    """Read-only access to a ledger, during or after the job."""
+    """Read-only access to a ledger, during or after the job. All methods raise KeepstepError."""
 
     def __init__(self, path: Path) -> None:
+        refresh_names(path.parent)
         if not path.is_file():
             raise UsageError(f"there is no ledger at {path}")
         self.path = path
-        self._db = _connect(path, read_only=True)
-        self._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ENTRY_BYTES)
-        _check_format(self._db, path)
+        self._frozen: LedgerRows | None = None
+        LedgerRows(path).close()  # checks the format
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """Have all reads within see the ledger as of one moment. Raises KeepstepError if one of them fails."""
-        try:
-            with _one_moment(self._db):
+        """Have all reads within see the ledger as of one moment."""
+        outer = self._frozen
+        with self._rows() as self._frozen:
+            try:
                 yield
-        except sqlite3.DataError:
-            raise UsageError(
-                f"{self.path} has an entry above the limit of {MAX_ENTRY_BYTES >> 20} MiB"
-            ) from None
-        except sqlite3.Error as error:
-            raise KeepstepError(f"{self.path} is damaged: {error}") from None
+            finally:
+                self._frozen = outer
+
+    def _rows(self) -> contextlib.AbstractContextManager[LedgerRows]:
+        if self._frozen is None:
+            return contextlib.closing(LedgerRows(self.path))
+        return contextlib.nullcontext(self._frozen)
 
     def entries(self, after: int = 0, most: int | None = None) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first, and at most `most`."""
         return list(islice(self.stream(after), most))
 
     def stream(self, after: int = 0) -> Iterator[LedgerEntry]:
-        """Like `entries`, but with one entry in memory at a time. The reader must stay open."""
-        return _select(self._db, after)
+        """Like `entries`, but with one entry of the database in memory at a time."""
+        with self._rows() as rows:
+            yield from starmap(LedgerEntry, rows.select(after))
 
     def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
-        return _first(self._db, kind)
+        with self._rows() as rows:
+            return next(starmap(LedgerEntry, rows.select(0, kind)), None)
 
     def verify(self, heads: Sequence[str] = ()) -> ChainVerification:
         """Verify the chain, and that it has hashes that begin with each of `heads`."""
-        return _verify(self._db, heads)
+        with self._rows() as rows:
+            return ChainVerification(len(rows), rows.head[1], first_flaw(rows, rows.head, heads))
 
     def close(self) -> None:
-        self._db.close()
+        """Close the database. It is open between reads only within `frozen`."""
+        if self._frozen is not None:
+            self._frozen.close()
 
     def __enter__(self) -> Self:
         return self
@@ -301,107 +392,3 @@ class StoredEntries:
     def __iter__(self) -> Iterator[LedgerEntry]:
         with LedgerReader(self.path) as reader:
             yield from reader.stream()
-
-
-# ---- common to both -------------------------------------------------------------------------------
-
-
-def _connect(path: Path, *, read_only: bool) -> sqlite3.Connection:
-    if not read_only:
-        # The controller writes from one helper thread and reads from others, but never concurrently.
-        return sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=5.0)
-    if not os.access(path, os.R_OK):
-        raise AccessDeniedError(path)
-    file = path.resolve()
-    log = file.with_name(f"{file.name}-wal")
-    for suffix in ("?mode=ro", "?mode=ro&immutable=1"):  # immutable: a finished ledger on a read-only disk
-        # Immutable mode would ignore the WAL.
-        if "immutable" in suffix and log.exists() and log.stat().st_size:
-            raise UsageError(
-                f"cannot read {path} and its write-ahead log here: copy both to a writable directory"
-            )
-        db = sqlite3.connect(file.as_uri() + suffix, uri=True, isolation_level=None, timeout=5.0)
-        db.text_factory = _text
-        try:
-            db.execute("SELECT count(*) FROM sqlite_master").fetchone()
-            return db
-        except sqlite3.OperationalError:
-            db.close()
-        except sqlite3.Error as error:
-            db.close()
-            raise _not_usable(path, error) from None
-    raise UsageError(f"cannot read {path}")
-
-
-def _text(stored: bytes) -> str:
-    """Decode leniently. Invalid UTF-8 means that the entry was altered, which the hash check reports."""
-    return stored.decode("utf-8", "replace")
-
-
-def _check_format(db: sqlite3.Connection, path: Path) -> None:
-    try:
-        application = db.execute("PRAGMA application_id").fetchone()[0]
-        version = db.execute("PRAGMA user_version").fetchone()[0]
-    except sqlite3.Error as error:
-        raise _not_usable(path, error) from None
-    if application != APPLICATION_ID:
-        db.close()
-        raise UsageError(f"{path} is not a Keepstep ledger")
-    if version > FORMAT_VERSION:
-        db.close()
-        raise UsageError(
-            f"{path} was written by a newer Keepstep (format {version}; this one reads up to "
-            f"{FORMAT_VERSION}): upgrade Keepstep, or choose another --log-dir"
-        )
-
-
-def _not_usable(path: Path, error: Exception) -> UsageError:
-    return UsageError(f"{path} cannot be used as a ledger: {error}")
-
-
-def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
-    """Return the latest entry's sequence and hash, or (0, "") if the head row is missing."""
-    found = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone()
-    return (0, "") if found is None else (int(found[0]), str(found[1]))
-
-
-def _select(db: sqlite3.Connection, after: int) -> Iterator[LedgerEntry]:
-    return starmap(LedgerEntry, db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,)))
-
-
-def _first(db: sqlite3.Connection, kind: str) -> LedgerEntry | None:
-    row = db.execute(f"{_SELECT} WHERE kind = ? ORDER BY sequence LIMIT 1", (kind,)).fetchone()
-    return None if row is None else LedgerEntry(*row)
-
-
-@contextlib.contextmanager
-def _one_moment(db: sqlite3.Connection) -> Iterator[None]:
-    db.execute("SAVEPOINT reading")  # one snapshot of both tables, even while the writer appends
-    try:
-        yield
-    finally:
-        if db.in_transaction:
-            db.execute("RELEASE reading")
-
-
-class _Rows(Sequence[Any]):
-    """All rows, which are read when they are needed."""
-
-    def __init__(self, db: sqlite3.Connection) -> None:
-        self._db = db
-
-    def __len__(self) -> int:
-        return int(self._db.execute("SELECT count(*) FROM entries WHERE sequence > 0").fetchone()[0])
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._db.execute(f"{_SELECT} WHERE sequence > 0 ORDER BY sequence")
-
-    def __getitem__(self, index: Any) -> Any:
-        return next(islice(self, index, None))
-
-
-def _verify(db: sqlite3.Connection, heads: Sequence[str] = ()) -> ChainVerification:
-    """Verify the chain and report the first invalid entry."""
-    with _one_moment(db):
-        rows, head = _Rows(db), _read_head(db)
-        return ChainVerification(len(rows), head[1], first_flaw(rows, head, heads))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import sqlite3
+import errno
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from websockets.exceptions import ConnectionClosedError
@@ -92,17 +93,12 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            blocker = sqlite3.connect(tmp_path / "ledger.sqlite", isolation_level=None)
-            blocker.execute(
-                "CREATE TRIGGER full BEFORE INSERT ON entries BEGIN SELECT RAISE(ABORT, 'disk full'); END"
-            )
-            for step in range(3):
-                await socket.send(encode(progress(step)))
-            await wait_until_async(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
-            status, body = await job.request("GET", "/api/incidents/7")
-            assert status == 200 and body["number"] == 7
-            blocker.execute("DROP TRIGGER full")
-            blocker.close()
+            with mock.patch("os.fdatasync", side_effect=OSError(errno.ENOSPC, "disk full")):
+                for step in range(3):
+                    await socket.send(encode(progress(step)))
+                await wait_until_async(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
+                status, body = await job.request("GET", "/api/incidents/7")
+                assert status == 200 and body["number"] == 7
             job.controller.request_stop("SIGTERM")
             assert isinstance(await receive(socket), Stop)
 

@@ -1,9 +1,9 @@
 """Entries that a full disk rejects are written when it has space again."""
 
 import asyncio
-import contextlib
-import sqlite3
+import errno
 import time
+from unittest import mock
 
 import pytest
 
@@ -39,12 +39,8 @@ class Writing:
         assert self.ledger.verify().flaw is None
         return [entry.value() for entry in self.ledger.entries()]
 
-    @contextlib.contextmanager
     def full_disk(self):
-        with contextlib.closing(sqlite3.connect(self.ledger.path, isolation_level=None)) as db:
-            db.execute("CREATE TRIGGER full BEFORE INSERT ON entries BEGIN SELECT RAISE(ABORT, 'full'); END")
-            yield
-            db.execute("DROP TRIGGER full")
+        return mock.patch("os.fdatasync", side_effect=OSError(errno.ENOSPC, "full"))
 
 
 @pytest.fixture

@@ -89,17 +89,16 @@ def test_reader_sees_new_entries_and_cannot_write(path: Path) -> None:
     with Ledger(path) as ledger:
         ledger.append("a", {})
         with LedgerReader(path) as reader:
-            assert reader._db.execute("PRAGMA journal_mode").fetchone() == ("wal",)
             assert len(reader.entries()) == 1
             ledger.append("b", {})
             assert len(reader.entries()) == 2
-            with pytest.raises(sqlite3.OperationalError, match="readonly"):
-                reader._db.execute("DELETE FROM entries")
+            with reader.frozen(), pytest.raises(sqlite3.OperationalError, match="readonly"):
+                reader._frozen._db.execute("DELETE FROM entries")
 
 
 def test_closed_ledger_is_one_file_readable_in_a_read_only_directory(path: Path, tmp_path: Path) -> None:
     write_entries(path)
-    assert not path.with_name("ledger.sqlite-wal").exists()
+    assert os.listdir(tmp_path) == ["ledger.sqlite"]
     alone = tmp_path / "alone"
     alone.mkdir()
     shutil.copy(path, alone / "l.sqlite")

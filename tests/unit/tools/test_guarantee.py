@@ -19,7 +19,6 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.controller import verify_ledger
 from keepstep.core.actions import Persist
-from keepstep.errors import UsageError
 from keepstep.ledger.signing import HeadRecorder, Signer
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.tools.guarantee.view import percent
@@ -343,24 +342,22 @@ def test_damaged_ledger_gives_one_line_error(tmp_path: Path, capsys: pytest.Capt
 
 
 def test_standalone_verifier_reads_from_a_read_only_disk(tmp_path: Path) -> None:
-    """A ledger with an uncheckpointed WAL is rejected rather than read without its last entries."""
+    """The newest entries are read too, although only the tail has them."""
     with Ledger(tmp_path / "ledger.sqlite") as ledger:
         ledger.append("job", {"job": "a"})
-        ledger._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        with tiny_disk(tmp_path / "disk", "1m") as disk:
-            (disk / "folded").mkdir()
-            shutil.copy(tmp_path / "ledger.sqlite", disk / "folded")
-            ledger.append("note", {})
-            (disk / "not folded").mkdir()
-            for name in ("ledger.sqlite", "ledger.sqlite-wal"):
-                shutil.copy(tmp_path / name, disk / "not folded")
-            subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
-            folded = run_standalone(tmp_path, disk / "folded" / "ledger.sqlite")
-            assert (folded.returncode, folded.stderr) == (0, "") and "1 entries" in folded.stdout
-            other = run_standalone(tmp_path, disk / "not folded" / "ledger.sqlite")
-            assert other.returncode == 1 and "unable to open" in other.stderr
-            with pytest.raises(UsageError, match="copy both"):
-                LedgerReader(disk / "not folded" / "ledger.sqlite")
+    with Ledger(tmp_path / "ledger.sqlite") as ledger, tiny_disk(tmp_path / "disk", "1m") as disk:
+        (disk / "folded").mkdir()
+        shutil.copy(tmp_path / "ledger.sqlite", disk / "folded")
+        ledger.append("note", {})
+        (disk / "not folded").mkdir()
+        for name in ("ledger.sqlite", "ledger.sqlite-tail"):
+            shutil.copy(tmp_path / name, disk / "not folded")
+        subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
+        folded = run_standalone(tmp_path, disk / "folded" / "ledger.sqlite")
+        assert (folded.returncode, folded.stderr) == (0, "") and "1 entries" in folded.stdout
+        other = run_standalone(tmp_path, disk / "not folded" / "ledger.sqlite")
+        assert (other.returncode, other.stderr) == (0, "") and "2 entries" in other.stdout
+        assert len(LedgerReader(disk / "not folded" / "ledger.sqlite").entries()) == 2
 
 
 def test_rewritten_chain_lacks_the_printed_head(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

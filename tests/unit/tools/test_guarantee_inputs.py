@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.client.ledgers import read_all, size_bytes
-from keepstep.ledger import store
+from keepstep.ledger import files
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
 from tests.unit.core.accounting.generated import DAY_S, FAULTS, START_S, Generated
@@ -168,7 +168,7 @@ def test_unreadable_input_is_refused_in_one_line(
     job.write("incident", {"reason": "x" * (1 << 20)})
     place = saved(job, tmp_path / "run")
     assert "entry 3 is not in a form that Keepstep writes" in guarantee(capsys, "report", place, code=1)
-    monkeypatch.setattr(store, "MAX_ENTRY_BYTES", 1 << 20)
+    monkeypatch.setattr(files, "MAX_ENTRY_BYTES", 1 << 20)
     for command in (["report"], ["verify"], ["correct", "--not-resolved", *SIGNED]):
         number = [1] if command[0] == "correct" else []
         assert "above the limit of 1 MiB" in guarantee(capsys, *command, place, *number, code=2)
