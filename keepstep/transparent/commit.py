@@ -480,6 +480,7 @@ class CommitCoordinator:
                 self._verify_recovery()
             self._census.at_commit_point(step)
             self._mirror.before_capture()
+            self._files.before_capture()
             captured = self._script.capture(point, step, device_wait)
             if (
                 reason := self._script.heap.why_unverified()
@@ -492,6 +493,7 @@ class CommitCoordinator:
                 session.log(HISTORY.format(*history))
             self._follow_setup(point, step)
             record, problems = self._routes.record(captured)
+            record = self._files.with_outputs(record)
             problems += self._collectives.problems()
         except Exception as error:  # protection may fail; training must not
             device_wait.finish_within_capture()  # a failed GPU is no fault of the capture

@@ -90,6 +90,7 @@ class CommitRecord:
         journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
         identity: The script's encoded identity, if the record may be saved after the rank has died.
         segment_history: The rank's encoded `SegmentHistory`.
+        outputs: The pages of the rank's `CommittedOutput`, if it has lately written to shared storage.
     """
 
     state: CommitState
@@ -97,6 +98,7 @@ class CommitRecord:
     journal: tuple[bytes, ...] = ()
     identity: bytes = b""
     segment_history: str = ""
+    outputs: tuple[bytes, ...] = ()
 
 
 class RecordCodec:
@@ -132,6 +134,7 @@ class RecordCodec:
             "native_by_name": route.native,
             "first_heaps": {site: pages.add_all(heap) for site, heap in route.first_heaps.items()},
             **({"identity": pages.add(record.identity)} if record.identity else {}),
+            **({"outputs": pages.add_all(record.outputs)} if record.outputs else {}),
             "sizes": [len(page) for page in pages.pages],
         }
         contents["groups"] = groups = self._group(pages.pages)
@@ -217,6 +220,7 @@ class RecordCodec:
             self._journal(data, at),
             identity,
             contents.get("segment_history", ""),
+            tuple(pages[number] for number in contents.get("outputs", ())),
         )
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:

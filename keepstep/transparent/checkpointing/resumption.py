@@ -27,6 +27,7 @@ from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
+from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
@@ -85,6 +86,8 @@ class Resumption(StateSource):
         self._on_restored = on_restored
         self._inexact_reasons = list(stored.header.doubts)
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
+        if lost_output := why_saved_output_is_lost(record.outputs):
+            self.mark_inexact(lost_output)
         # The clocks were set before the script's first line. From the saved reading, a restore would count the queue.
         state = dataclasses.replace(record.state, clocks=clocks.read())
         route = dataclasses.replace(record.route, files=stored.history)

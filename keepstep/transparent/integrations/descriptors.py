@@ -17,6 +17,7 @@ from typing import Any
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
+from keepstep.transparent.journal.outputs import output_tracker
 from keepstep.transparent.snapshot.rules import SnapshotRule, register_rule
 
 # No process can have this descriptor. -1 would not do, because `mmap` takes it for anonymous memory.
@@ -87,6 +88,8 @@ class _DescriptorRule(SnapshotRule):
         if stat.S_ISREG(found.st_mode):
             with contextlib.suppress(OSError):  # as with O_PATH
                 position = os.lseek(obj, 0, os.SEEK_CUR)
+            if obj.flags & os.O_ACCMODE != os.O_RDONLY:
+                output_tracker.note_descriptor(obj)
         path = _current_path(obj)
         return path or obj.path, obj.flags, position, path is not None
 

@@ -20,10 +20,12 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.patches import Patches
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -33,6 +35,7 @@ from keepstep.transparent.journal.operations import (
     Effect,
     JournalWriter,
 )
+from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, opening_effect
 from keepstep.transparent.journal.timestamps import Timestamps
 from keepstep.transparent.process.executor_tasks import tasks
@@ -41,8 +44,12 @@ from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.view import WRITE_FLAGS
 from keepstep.worker.process.forked_children import ThreadLocal
 
-# Caches and locks do not depend on how often they are written, and trackers continue their own files.
-_IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents|/joblib_memmapping_folder_")
+# Bytecode and locks do not depend on how often they are written, and trackers continue their own files.
+# Users keep output in folders such as `.cache` and `wandb` too, so a folder's name is not enough.
+_IGNORED = re.compile(
+    r"/__pycache__(/[^/]*\.(pyc|nb[ci])[^/]*)?$|\.lock$|\.tfevents\.[^/]*$|/joblib_memmapping_folder_"
+    r"|/wandb/(.*/)?(debug[^/]*\.log|[^/]*\.wandb)$"
+)
 _RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
 _MAX_COMMAND_CHARS = 200
 _NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}
@@ -185,6 +192,14 @@ class Interceptor:
             self.writer = None
             self._timestamps = Timestamps()
 
+    def note_open_logs(self) -> None:
+        """At a commit point, tell the output tracker about the open files that a snapshot may not hold."""
+        streams = [getattr(handler, "stream", None) for handler in live_file_handlers()]
+        for file in (*streams, *(opened.file() for opened in self._appending)):
+            with contextlib.suppress(OSError, ValueError):  # a pipe, or closed by another thread
+                if (raw := _raw(file)) is not None and _is_output(raw.fileno()):
+                    output_tracker.note_descriptor(raw.fileno(), raw.tell())
+
     def watch(self, file: Any, path: str) -> None:
         """Journal the writes to a file that is open for appending, for as long as it is."""
         opened = _OpenFile(weakref.ref(file), path)
@@ -256,7 +271,7 @@ class Interceptor:
             self._change(Effect.LINK, path, "", functools.partial(original, src, dst, *args, **options))
 
     def _append(self, raw: weakref.ref[io.FileIO], path: str, data: Any) -> Any:
-        original = functools.partial(io.FileIO.write, raw(), data)  # type: ignore[arg-type]
+        original = functools.partial(self._write, raw, data)
         if not self.is_journaled():
             return original()
         # Tasks may append to one file in another order in a replacement, so their writes are matched by task.
@@ -264,33 +279,69 @@ class Interceptor:
         origin = "" if task is None else task.name
         # The file's size tells whether an append took place, so no other may come between its entry and its write.
         with self._lock:
-            return self._change(Effect.APPEND, path, origin, original, memoryview(data).nbytes)
+            view = _bytes_of(data)
+            return self._change(Effect.APPEND, path, origin, original, len(view), view)
+
+    def _write(self, reference: weakref.ref[Any], data: Any) -> int:
+        raw: Any = reference()
+        count = io.FileIO.write(raw, data)
+        if self._is_repeated_thread():
+            with self._lock:
+                if self.writer is not None:
+                    output_tracker.note_append(raw.fileno(), _bytes_of(data)[:count])
+        return count
 
     def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
         if not self.is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
             return original(handler, record)
         # Only one of the two processes may log a line such as a warning, so records are matched by their origin.
         origin = f"{record.filename}:{record.lineno}"
-        return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
+        raw = _raw(getattr(handler, "stream", None))
+        attributes = {} if raw is None or "write" in vars(raw) else vars(raw)
+        if raw is not None:
+            attributes["write"] = functools.partial(self._write, weakref.ref(raw))
+        try:
+            return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
+        finally:
+            attributes.pop("write", None)
 
     def _change(
-        self, effect: Effect, path: str, target: str, original: Callable[[], Any], repeated: Any = None
+        self,
+        effect: Effect,
+        path: str,
+        target: str,
+        original: Callable[[], Any],
+        repeated: Any = None,
+        data: memoryview | None = None,
     ) -> Any:
-        """Make a change once. Returns `repeated` if the lost rank has made it."""
+        """Make a change once. Returns `repeated` if the lost rank has made it. `data` is what an append writes."""
         with self.suspended:
             with self._lock:
+                self._note_output(effect, path, target)
                 if (replay := self.replay) is not None and replay.repeat(effect, path, target):
                     return repeated
             if (effect in NEED_PATH or effect in CREATIONS) and (effect in CREATIONS) == bool(
                 paths.status(path)
             ):
                 return original()  # it fails, as in `makedirs(exist_ok=True)`
-            return self._journal(effect, path, target, original)
+            return self._journal(effect, path, target, original, data)
 
-    def _journal(self, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
+    def _note_output(self, effect: Effect, path: str, target: str = "") -> None:
+        """Call with the lock. A task's segment may have ended, and the commit point reads the tracker."""
+        if self.writer is not None:
+            output_tracker.note_change(effect, path, target)
+
+    def _journal(
+        self,
+        effect: Effect,
+        path: str,
+        target: str,
+        original: Callable[[], Any],
+        data: memoryview | None = None,
+    ) -> Any:
         for callback in self.on_change:
             callback(target if effect is Effect.RENAME else path)
-        if (position := self.announce(effect, path, target)) is None or effect in APPENDS:
+        if (position := self.announce(effect, path, target, data)) is None or effect in APPENDS:
             return original()
         try:
             result = original()
@@ -300,7 +351,9 @@ class Interceptor:
         self._conclude(position, 0)
         return result
 
-    def announce(self, effect: Effect, path: str, target: str = "") -> int | None:
+    def announce(
+        self, effect: Effect, path: str, target: str = "", data: memoryview | None = None
+    ) -> int | None:
         """Store an operation that is about to happen. Returns its position, or None if it has no journal."""
         if effect is not Effect.LOG and (task := tasks.current()) is not None:
             task.site.writes_files = True
@@ -309,7 +362,7 @@ class Interceptor:
                 return None
             if effect in _NAMING:
                 self.writer().add_timestamps(self._timestamps.within(f"{path}\0{target}"))
-            return self.writer().announce(effect, path, target)
+            return self.writer().announce(effect, path, target, data)
 
     def _conclude(self, position: int, error: int) -> None:
         with self._lock:
@@ -404,6 +457,8 @@ class Interceptor:
                 shows_past = replay is not None and replay.shows_past
                 return original(replay.for_reading(path) if replay and shows_past else None, flags)
             with self._lock:
+                if journaled and not flags & os.O_APPEND:
+                    self._note_output(Effect.WRITE, path)
                 repeated = None if replay is None else replay.for_writing(path, flags)
             if repeated is not None:
                 return original(None if repeated[0] == path else repeated[0], repeated[1])
@@ -508,7 +563,29 @@ class Interceptor:
 
 def covers(path: str) -> bool:
     """Whether changes of the file at a canonical path are journaled."""
-    return not (_IGNORED.search(path) or places.is_shared_with_job(path))
+    if _IGNORED.search(path) or places.is_shared_with_job(path):
+        return False
+    return not ("/wandb/" in f"{path}/" and _is_called_by_wandb())
+
+
+def _is_called_by_wandb() -> bool:
+    """Whether that library, or an integration of it, is at work below the script's innermost function."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if origin_of(frame.f_code.co_filename) is CodeOrigin.SCRIPT:
+            return False
+        if "wandb" in str(frame.f_globals.get("__name__")).split("."):
+            return True
+    return False
+
+
+def _is_output(descriptor: int) -> bool:
+    path = posix.readlink(f"/proc/self/fd/{descriptor}")
+    return output_tracker.mounts.is_shared(path) and covers(path)
+
+
+def _bytes_of(data: Any) -> memoryview:
+    view = memoryview(data)
+    return view.cast("B") if view.nbytes and view.c_contiguous else memoryview(b"")
 
 
 def _is_special(path: str) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from keepstep.transparent.journal.storage import AppendedTail
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import files, posix
 
@@ -86,6 +87,7 @@ class FileOperation:
         before: The files that it affects and their directories, by path. None for one that did not exist.
         error: Its error number, or 0. None until it has returned, and always for an append.
         truncated: Whether `before` lacks part of a tree.
+        tail: What an append writes. It is not known for a log record.
     """
 
     effect: Effect
@@ -94,6 +96,7 @@ class FileOperation:
     before: dict[str, FileState | None] = field(default_factory=dict)
     error: int | None = None
     truncated: bool = False
+    tail: AppendedTail | None = None
 
     @property
     def victim(self) -> str:
@@ -116,6 +119,7 @@ class JournalWriter:
         self._store = store
         self._pages = [_line({"host": host})]
         self._count = self._size_bytes = self._kept_bytes = 0
+        self._written: dict[str, None] = {}
         self.full = False
 
     def inherit(self, journal: SegmentJournal) -> None:
@@ -133,13 +137,17 @@ class JournalWriter:
         if timestamps and not self.full:
             self._append(_line({"timestamps": timestamps}))
 
-    def announce(self, effect: Effect, path: str, target: str = "") -> int | None:
+    def announce(
+        self, effect: Effect, path: str, target: str = "", data: memoryview | None = None
+    ) -> int | None:
         """Store an operation that is about to happen. Returns its position, or None if the journal is full."""
         if self.full:
             return None
         operation = FileOperation(effect, path, target)
         if effect not in NOT_REPLAYED:
             self._inspect(operation)
+        if data is not None and (before := operation.before[path]) is not None:
+            operation.tail = AppendedTail.of(data, before.size_bytes + len(data))
         position = self._count
         self._add(operation)
         self._store(self._pages, True)
@@ -152,12 +160,17 @@ class JournalWriter:
 
     def _inspect(self, operation: FileOperation) -> None:
         before, victim = operation.before, operation.victim
-        for path in (operation.path, victim):
+        for path in dict.fromkeys((operation.path, victim)):
             before[path] = FileState.of(path)
             if operation.effect not in APPENDS:
                 before[os.path.dirname(path)] = FileState.of(os.path.dirname(path))
         if operation.effect in APPENDS or operation.effect is Effect.UPDATE:
             return
+        source = before[operation.path]
+        if operation.effect is Effect.RENAME and source is not None and stat.S_ISDIR(source.mode):
+            # These sizes show whether a staged checkpoint has left this node's cache.
+            staged = (path for path in self._written if paths.within(path, operation.path))
+            before.update({path: FileState.of(path) for path in staged})
         pending = [victim]
         for path in pending:
             if (state := FileState.of(path)) is None:
@@ -182,8 +195,10 @@ class JournalWriter:
         if self._count > MAX_OPERATIONS or self._size_bytes > MAX_JOURNAL_BYTES:
             self._close()
             return
+        if operation.effect is Effect.WRITE or operation.effect is Effect.RENAME:
+            self._written[operation.victim] = None
         names = [operation.effect, operation.path, operation.target]
-        self._append(_line([*names, operation.before, operation.error, operation.truncated]))
+        self._append(_line([*names, operation.before, operation.error, operation.truncated, operation.tail]))
 
     def _close(self) -> None:
         if not self.full:
@@ -226,10 +241,12 @@ class SegmentJournal:
                 journal.host, journal.full = entry.get("host", journal.host), journal.full or "full" in entry
                 journal.timestamps.update(entry.get("timestamps", {}))
             else:
-                effect, path, target, before, error, truncated = entry
+                effect, path, target, before, error, truncated, tail = entry
                 states = {name: state and FileState(*state) for name, state in before.items()}
                 journal.operations.append(
-                    FileOperation(Effect(effect), path, target, states, error, truncated)
+                    FileOperation(
+                        Effect(effect), path, target, states, error, truncated, tail and AppendedTail(*tail)
+                    )
                 )
         return journal
 

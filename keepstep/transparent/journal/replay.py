@@ -20,6 +20,8 @@ import tempfile
 import traceback
 from collections.abc import Callable
 
+from keepstep.inputs.cache_paths import is_cache
+from keepstep.transparent.journal import storage
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -39,6 +41,7 @@ from keepstep.transparent.sandbox.originals import files, posix
 
 MAX_MARKER_BYTES = 256
 _MAX_LINKS = 40
+_PAGE_BYTES = 4096
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
 
@@ -91,26 +94,40 @@ class FileReplay:
                 self._report(
                     f"the lost rank has run `{operation.path}` since its last step, which runs again"
                 )
-        operations = [
-            operation
-            for operation in operations
-            if operation.effect not in NOT_REPLAYED and _has_returned(operation)
-        ]
+        operations = [operation for operation in operations if operation.effect not in NOT_REPLAYED]
+        storage.refresh(path for operation in operations for path in (operation.path, operation.victim))
+        operations = list(filter(_has_returned, operations))
         done = [operation for operation in operations if not operation.error]
         past = PastFiles(done)
         fates = {operation: past.fate(operation.victim, after=operation) for operation in done}
         left = [fate.path for one, fate in fates.items() if _creates(one) and fate.destroyer is None]
+        lost: set[FileOperation] = set()
         if journal.host != host_identity() and _are_elsewhere(left, done):
-            if moved := [operation for operation in done if operation.effect in NEED_PATH]:
+            # What the rank has done to other files on shared storage still counts.
+            mounts = storage.MountTable()
+            lost = {operation for operation in operations if not mounts.is_shared(operation.victim)}
+            missing = set(left)
+            lost |= {operation for operation, fate in fates.items() if fate.path in missing}
+            if moved := [
+                operation for operation in done if operation in lost and operation.effect in NEED_PATH
+            ]:
                 self._report(f"the lost rank's files are not on this node, where `{moved[0]}` happens again")
-            return []
-        lost = set()
+        unrotated = set()  # paths, with the inode that the lost rank saw there
         for operation, fate in fates.items():
-            before, now = operation.before[operation.victim], FileState.of(fate.path)
-            if fate.destroyer is not None:
+            if fate.destroyer is not None or operation in lost:
                 continue
-            if operation.effect in APPENDS and _lacks_append(before, now):
-                lost.add(operation)
+            before = operation.before[operation.victim]
+            now = FileState.of(fate.path)
+            if operation.effect in APPENDS:
+                identity = (fate.path, before and before.inode)
+                if before and now and _is_same_log(before, now):
+                    unrotated.add(identity)
+                if _lacks_append(operation, fate.path, now, is_same_file=identity in unrotated):
+                    lost.add(operation)
+                    if _is_torn(operation, now):
+                        self._report(
+                            f"{fate.path} has part of an append of the lost rank, which happens again"
+                        )
             elif operation.effect is Effect.UPDATE and before and now and before[2:4] != now[2:4]:
                 self._report(f"the lost rank has changed {operation.path} in place, which happens again")
         return [operation for operation in operations if operation not in lost]
@@ -325,6 +342,9 @@ class FileReplay:
             return False
         if operation.effect is Effect.RENAME:
             return True
+        # Users keep output under such names too, so the files in the directory still count.
+        if operation.effect is Effect.MKDIR and is_cache(operation.path, of_tool=True):
+            return False
         is_new = not self._created.isdisjoint(lineage(operation.path))
         return operation.effect is not Effect.UPDATE and (not is_new or bool(paths.status(operation.path)))
 
@@ -363,11 +383,11 @@ def _has_returned(operation: FileOperation) -> bool:
     """Decide from the files whether an operation without a result took place. An interrupted one is completed."""
     if operation.error is not None or operation.effect in APPENDS:
         return True
-    before, now = operation.before[operation.path], FileState.of(operation.path)
+    now = FileState.of(operation.path)
     if operation.effect is Effect.RMTREE:
         shutil.rmtree(operation.path, ignore_errors=True)
     elif operation.effect in NEED_PATH:
-        if before is not None and now is not None and now.inode == before.inode:
+        if now is not None and not _is_successor(operation, now):
             return False
     elif now is None:
         return False
@@ -375,11 +395,47 @@ def _has_returned(operation: FileOperation) -> bool:
     return True
 
 
-def _lacks_append(before: FileState | None, now: FileState | None) -> bool:
-    """Whether an append never happened, or the restore has cut it off. A log may have been rotated since."""
+def _is_successor(operation: FileOperation, now: FileState) -> bool:
+    """Whether another process has put a new file under the name that `operation` was to vacate."""
+    if (before := operation.before[operation.path]) is None:
+        return True
+    if now.inode == before.inode or (now.size_bytes, now.modified_ns) == (
+        before.size_bytes,
+        before.modified_ns,
+    ):
+        return False
+    # Each client of a bucket makes up its own inode numbers, which the directory's number gives away.
+    folder = os.path.dirname(operation.path)
+    folder_before = operation.before[folder]
+    folder_now = FileState.of(folder)
+    return folder_before is None or folder_now is None or folder_now.inode == folder_before.inode
+
+
+def _is_same_log(before: FileState, now: FileState) -> bool:
+    """Whether no rotation lies between two states. Another node may show the same file with another inode."""
+    return (
+        now.inode == before.inode
+        or now.size_bytes == before.size_bytes
+        or now.modified_ns < before.modified_ns
+    )
+
+
+def _lacks_append(append: FileOperation, path: str, now: FileState | None, *, is_same_file: bool) -> bool:
+    """Whether an append never happened, was lost with its node, or has been cut off by the restore."""
+    before = append.before[append.path]
     if now is None or not now.size_bytes:
         return True
-    return before is not None and now.inode == before.inode and now.size_bytes <= before.size_bytes
+    if before is not None and now.size_bytes <= before.size_bytes:
+        return is_same_file
+    return append.tail is not None and append.tail.is_missing_from(path)
+
+
+def _is_torn(append: FileOperation, now: FileState | None) -> bool:
+    """Whether a file ends within an append. The kernel interrupts a write, or writes it back, by whole pages."""
+    before = append.before[append.path]
+    if before is None or now is None or append.tail is None:
+        return False
+    return before.size_bytes < now.size_bytes < append.tail.end and not now.size_bytes % _PAGE_BYTES
 
 
 def _may_be_signal(operation: FileOperation) -> bool:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import fcntl
 import io
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -15,6 +15,7 @@ from typing import Any
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
+from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.journal.written_inputs import WrittenInputs
 from keepstep.transparent.process import launch
@@ -79,6 +80,7 @@ class FileJournal:
             interceptor.on_other_thread = self._report_thread
         for path in _written_maps(history.started_ns) if is_repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
+        output_tracker.inherit(record.outputs)
         if record.journal:
             journal = SegmentJournal.decode(record.journal)
             replay = FileReplay(journal, self._report)
@@ -101,6 +103,17 @@ class FileJournal:
         interceptor.end_replay()
         interceptor.on_other_thread = None
         self._writer = None
+
+    def before_capture(self) -> None:
+        """Begin to collect the open files. The capture adds those that the script holds."""
+        assert self._interceptor is not None
+        output_tracker.begin_commit()
+        self._interceptor.note_open_logs()
+
+    def with_outputs(self, record: CommitRecord) -> CommitRecord:
+        """Add the state of the rank's latest output to the record of that capture."""
+        pages = output_tracker.commit()
+        return dataclasses.replace(record, outputs=pages) if pages else record
 
     def close(self) -> None:
         """Stop journaling for good."""
@@ -191,8 +204,7 @@ def _written_maps(started_ns: int) -> list[str]:
 def _open_for_appending() -> Iterator[tuple[Any, str]]:
     """Yield the outermost object and the path of each file that the setup or a restore has opened to append."""
     appended = {}
-    handlers = (reference() for reference in logging._handlerList)  # type: ignore[attr-defined]
-    logs = {handler.baseFilename for handler in handlers if isinstance(handler, logging.FileHandler)}
+    logs = {handler.baseFilename for handler in live_file_handlers()}
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # closed meanwhile
             path = os.readlink(f"/proc/self/fd/{descriptor}")

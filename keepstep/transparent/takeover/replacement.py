@@ -15,6 +15,7 @@ from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.external import takeovers
+from keepstep.transparent.journal.lost_output import why_output_is_lost
 from keepstep.transparent.journal.operations import SegmentJournal
 from keepstep.transparent.journal.rows import undo_changes
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
@@ -102,10 +103,13 @@ class Replacement(StateSource):
             sandbox.load_history(route.files)
         if other_inputs := sandbox.input_differences(self._rank, route.held_files):
             self.mark_inexact(list_reasons(other_inputs, MAX_LISTED))
+        journal = SegmentJournal.decode(self.record.journal)
+        if lost_output := why_output_is_lost(self.record.outputs, journal):
+            self.mark_inexact(lost_output)
         leave_sandbox(self._session)
         process_inputs().continue_recording(History.decode(route.files).started_ns)
         # This precedes the restore, in which an external resource may look at what its database holds.
-        undo_changes(SegmentJournal.decode(self.record.journal), self.mark_inexact)
+        undo_changes(journal, self.mark_inexact)
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:
         """Let the recovery thread get the tensors, and carry out any rebuild that it requests."""

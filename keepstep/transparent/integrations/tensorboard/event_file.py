@@ -14,6 +14,8 @@ import threading
 from collections.abc import Callable, Hashable
 from typing import Any, BinaryIO, NamedTuple
 
+from keepstep.transparent.journal.outputs import output_tracker
+
 # A record is the event's length, the checksum of the length, the event, and the checksum of the event.
 _LENGTH = struct.Struct("<Q")
 _CHECKSUM = struct.Struct("<I")
@@ -103,6 +105,7 @@ class EventFile:
 
     def __init__(self, event_format: EventFormat) -> None:
         self.path = ""
+        self._real_path = ""
         self._format = event_format
         self._lock = threading.Lock()
         self._ahead = _EventsAhead()
@@ -116,6 +119,7 @@ class EventFile:
     def start(self, path: str, records: Any) -> None:
         """Begin a new file. `records` is the library's `RecordWriter` for it, or None."""
         self.path = path
+        self._real_path = os.path.realpath(path)
         self._records = records
         self._ahead_is_elsewhere = bool(self._ahead.by_series)
         self._end = os.path.getsize(path) if os.path.exists(path) else 0
@@ -129,10 +133,13 @@ class EventFile:
             if is_intact and may_append:
                 self._append(path, b"")  # it may be another user's, or in a bucket that cannot append
                 self.path = path
+                self._real_path = os.path.realpath(path)
 
     def commit(self) -> int:
         """At a commit point, return the offset from which a successor must read."""
         with self._lock:
+            if self.path:
+                output_tracker.note_open(self._real_path, self._end)
             self._ahead.commit()
             if self._ahead_is_elsewhere:
                 self._ahead_is_elsewhere = False

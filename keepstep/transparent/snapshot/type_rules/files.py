@@ -8,15 +8,15 @@ import io
 import os
 import sys
 import weakref
-from pathlib import Path
 from typing import Any
 
+from keepstep.transparent.journal.outputs import output_tracker
+from keepstep.transparent.journal.storage import MountTable
 from keepstep.transparent.process import cpython
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
-_LOCAL_FILE_SYSTEMS = ("btrfs", "ext4", "overlay", "tmpfs", "xfs", "zfs")
 _REOPEN_FIX = "Open it by name, or close it before optimizer.step()."
 
 
@@ -44,12 +44,11 @@ def _seek(file: Any, position: int | None) -> None:
 
 def _may_have_other_writers(descriptor: int) -> bool:
     """Return whether another process has the file open, or could have from another node."""
-    status = os.fstat(descriptor)
-    device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
-    mounts = [line.split() for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines()]
-    if not any(mount[2] == device and mount[mount.index("-") + 1] in _LOCAL_FILE_SYSTEMS for mount in mounts):
+    path = os.readlink(f"/proc/self/fd/{descriptor}")
+    if MountTable().is_shared(path):
         return True
-    path, own = os.readlink(f"/proc/self/fd/{descriptor}"), f"/proc/{os.getpid()}/"
+    status = os.fstat(descriptor)
+    own = f"/proc/{os.getpid()}/"
     for link in glob.iglob("/proc/[0-9]*/fd/*"):
         with contextlib.suppress(OSError):  # closed meanwhile
             if (
@@ -93,9 +92,11 @@ class _RawFiles(SnapshotRule):
         position = _position(obj)
         if isinstance(name, int) or not os.path.exists(name):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
-        if not os.path.exists(name):
-            raise UncopyableError("this open file has no name", _REOPEN_FIX)
-        if not obj.writable():
+            if not os.path.exists(name):
+                raise UncopyableError("this open file has no name", _REOPEN_FIX)
+        if obj.writable():
+            output_tracker.note_descriptor(descriptor, position if "a" in obj.mode else None)
+        else:
             process_inputs().note_held(obj, name, f"/proc/self/fd/{descriptor}")
         if not obj.writable() or position != os.fstat(descriptor).st_size:
             self._shared.add(obj)

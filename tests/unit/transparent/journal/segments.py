@@ -208,6 +208,24 @@ def appended_rows():
         file.write(b"two\n")
 
 
+def output_under_names_of_tools():
+    for folder in (".cache", "wandb", "run.tfevents"):
+        os.mkdir(folder)
+        with open(f"{folder}/rows.csv", "a") as file:
+            file.write("row\n")
+
+
+def first_import():
+    os.mkdir("package")
+    outside = f"{os.getcwd()}-site"
+    with interception.bypassed():
+        os.makedirs(outside, exist_ok=True)
+    if os.environ["WORKER"] == "0":  # the others have imported it in their warm-up
+        os.mkdir(f"{outside}/__pycache__")
+        save(f"{outside}/__pycache__/late.cpython-311.pyc.1234")
+        os.mkdir(f"{outside}/.cache")
+
+
 def log_records():
     logger = logging.Logger("train")
     logger.addHandler(logging.FileHandler("old.csv"))

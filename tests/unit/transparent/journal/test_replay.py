@@ -33,6 +33,7 @@ def runs_of(name, folder):
         *("rewritten_history", "appended_rows", "log_records", "marker", "named_after_the_time"),
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
         *("removed_temporary_file", "early_references", "paths_in_buffers", "sql_trace"),
+        *("output_under_names_of_tools", "first_import"),
     ],
 )
 def test_effects_happen_once(tmp_path, segment):
