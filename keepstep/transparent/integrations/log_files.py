@@ -7,43 +7,90 @@ from collections.abc import Iterator
 from itertools import compress, repeat
 from typing import Any
 
+from keepstep.transparent import notices
 from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.service import integration_for
+from keepstep.transparent.journal.outputs import live_file_handlers
 
 
 class LogFiles(ExternalResource):
-    """Handlers are matched by their logger and their position in it."""
+    """Handlers are matched by their logger and their position in it.
+
+    One behind a queue or another handler has None for its logger, and its class's name for its position.
+    """
 
     module = "logging"
     consequence = "a replacement may write its log to other files"
     _targets = ("FileHandler",)
 
     def describe_library(self) -> tuple[Any, ...]:
+        attached = list(_file_handlers())
+        indirect = [(None, type(handler).__qualname__, handler) for handler in _others(attached)]
         return tuple(
             (name, position, handler.baseFilename, handler.level, *_format(handler))
-            for name, position, handler in _file_handlers()
+            for name, position, handler in (*attached, *indirect)
         )
 
     def attach_library(self, description: tuple[Any, ...] | None) -> None:
-        handlers = {(name, position): handler for name, position, handler in _file_handlers()}
+        attached = list(_file_handlers())
+        _attach_indirect(
+            _others(attached), [(kind, path) for name, kind, path, *_ in description or () if name is None]
+        )
+        handlers = {(name, position): handler for name, position, handler in attached}
         known = {handler.baseFilename: handler for handler in handlers.values()}
         for name, position, path, level, line, date in description or ():
+            if name is None:
+                continue
             if (handler := handlers.get((name, position))) is None:  # added after the first step
                 if (handler := known.get(path)) is None:
                     handler = known[path] = logging.FileHandler(path, delay=True)
                     handler.setLevel(level)
                     handler.setFormatter(logging.Formatter(line, date))
                 logging.getLogger(name).addHandler(handler)
-            handler.acquire()
-            try:
-                handler.mode = "a"  # a handler that opens its file late would truncate it
-                if handler.baseFilename != path:
-                    handler.baseFilename = path
-                    if handler.stream is not None:
-                        handler.stream.close()
-                        handler.stream = None
-            finally:
-                handler.release()
+            _point_at(handler, path)
+
+
+def _attach_indirect(handlers: list[logging.FileHandler], wanted: list[tuple[str, str]]) -> None:
+    """Match pairs of a class's name and a path: by the path if possible, and else in the order of creation."""
+    paths = {path for _, path in wanted}
+    for kind, path in wanted:
+        candidates = [handler for handler in handlers if handler.baseFilename == path] or [
+            handler
+            for handler in handlers
+            if type(handler).__qualname__ == kind and handler.baseFilename not in paths
+        ]
+        if candidates:
+            _point_at(candidates[0], path)
+            handlers.remove(candidates[0])
+        elif all(handler.baseFilename != path for handler in live_file_handlers()):
+            notices.add(
+                f"the log {path} is not continued, because its handler belongs to no logger and the script's setup "
+                "does not create it. Create it before the first optimizer.step()"
+            )
+
+
+def _point_at(handler: logging.FileHandler, path: str) -> None:
+    handler.acquire()
+    try:
+        handler.mode = "a"  # a handler that opens its file late would truncate it
+        if handler.baseFilename != path:
+            handler.baseFilename = path
+            if handler.stream is not None:
+                handler.stream.close()
+                handler.stream = None
+    finally:
+        handler.release()
+
+
+def _others(attached: list[tuple[str, int, logging.FileHandler]]) -> list[logging.FileHandler]:
+    """Return the open file handlers that no logger has."""
+    known = [handler for _, _, handler in attached]
+    known += getattr(logging.root.manager.loggerDict.get("wandb"), "handlers", ())
+    return [
+        handler
+        for handler in live_file_handlers()
+        if handler not in known and not getattr(handler, "_closed", False)
+    ]
 
 
 def _file_handlers() -> Iterator[tuple[str, int, logging.FileHandler]]:

@@ -94,6 +94,31 @@ def test_tensorboard_and_log_files_have_each_step_once(tmp_path):
     assert log.read_text().split() == list("012345567")  # the lost segment runs twice
 
 
+def test_log_files_behind_a_queue_or_a_handler_are_continued(tmp_path):
+    script = """
+        import logging, logging.handlers, queue
+        records = queue.Queue()
+        closed = logging.FileHandler(f"closed-{os.getpid()}", delay=True) if replacement else logging.Handler()
+        closed.close()
+        logging.handlers.QueueListener(records, logging.FileHandler(f"queued-{os.getpid()}.log")).start()
+        logging.getLogger("queued").addHandler(logging.handlers.QueueHandler(records))
+        target = logging.FileHandler(f"buffered-{os.getpid()}.log", "w")
+        logging.getLogger("buffered").addHandler(logging.handlers.MemoryHandler(1, target=target))
+        late = None if replacement else logging.FileHandler("late")
+        def log(step):
+            for name in ("queued", "buffered"):
+                logging.getLogger(name).warning("%s%d", name[0], step)
+            records.join()
+        before_kill = records.join
+        def finish():
+            (notice,) = notices.take_unsent()
+            assert "late is not continued" in notice
+    """
+    replace(tmp_path, script)
+    logs = [log.read_text().split() for log in sorted(tmp_path.glob("*.log"))]
+    assert logs == [[letter + step for step in "012345567"] for letter in "bq"]
+
+
 @pytest.mark.parametrize(
     ("call", "stride", "flushed"),
     [("wandb.log({'loss': step})", 1, True), ("wandb.log({'loss': step}, step=2 * step)", 2, False)],
