@@ -12,8 +12,6 @@ from keepstep.ledger.rundir import RunDirectory
 
 REQUEUED, ACTIVE, ENDED = "requeued", "active", "ended"
 CACHE_S = 10.0  # the dashboard asks several times a second
-# Slurm's states of a job that is between two runs, or may be.
-_BETWEEN_RUNS = ("PENDING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "COMPLETING")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,9 +50,9 @@ def slurm_queue(job: str, restarts: int) -> QueueState | None:
         return None
     if record is None:
         return QueueState(state=ENDED, detail="no longer listed")
-    is_waiting = record.state == "PENDING" and record.reason not in ("", "None")
+    is_waiting = record.is_queued and record.reason not in ("", "None")
     detail = f"{record.state}, {record.reason}" if is_waiting else record.state
-    if not record.is_active and record.state not in _BETWEEN_RUNS:
+    if record.has_ended:
         return QueueState(state=ENDED, detail=detail)
     return QueueState(state=REQUEUED if record.restarts > restarts else ACTIVE, detail=detail)
 

@@ -5,7 +5,6 @@ Numbers are parsed by `keepstep.inputs.quantities`, without a name: the caller k
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 from collections.abc import Callable
@@ -179,12 +178,9 @@ def record_size(text: str) -> int:
 def ranks_per_node(text: str) -> int:
     """Parse torchrun's --nproc-per-node: a number, cpu, gpu or auto."""
     if text in ("cpu", "gpu", "auto"):
-        from keepstep.config.gpu_count import visible_gpus  # too slow to import for --help
+        from keepstep.config.gpu_count import ranks_for  # too slow to import for --help
 
-        gpus = 0 if text == "cpu" else visible_gpus()
-        if text == "gpu" and not gpus:
-            raise ValueError("is gpu, but no NVIDIA GPU is visible on this machine")
-        return gpus or len(os.sched_getaffinity(0))
+        return ranks_for(text)
     try:
         return int(integer(1, MAX_RANKS)(text))
     except ValueError as error:

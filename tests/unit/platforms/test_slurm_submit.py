@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
+from keepstep.client.queues import slurm_queue
 from keepstep.launcher.slurm.replacements import members_of
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.slurm import jobs
@@ -223,6 +224,22 @@ def test_lost_batch_host_is_told_from_other_endings(line: str, lost: bool) -> No
     fake("squeue", f"echo '{line}'")
     record = jobs.describe("812")
     assert record is not None and record.has_lost("n1") == lost
+
+
+@pytest.mark.parametrize(
+    ("state", "restarts", "expected"),
+    [
+        ("EXPEDITING", 1, "requeued"),
+        ("SPECIAL_EXIT", 1, "requeued"),
+        ("A_LATER_STATE", 0, "active"),
+        ("CANCELLED", 1, "ended"),
+        ("OUT_OF_MEMORY", 0, "ended"),
+    ],
+)
+def test_only_a_final_state_counts_as_the_end(state: str, restarts: int, expected: str) -> None:
+    fake("squeue", f"echo '{state}|None|{restarts}||0|N/A'")
+    queue = slurm_queue("812", 0)
+    assert queue is not None and queue.state == expected
 
 
 def test_drained_nodes_and_quarantined_slots_are_not_usable() -> None:
