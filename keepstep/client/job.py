@@ -8,6 +8,7 @@ from __future__ import annotations
 import http.client
 import json
 import shlex
+import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -16,12 +17,12 @@ from typing import Any
 
 from keepstep.client.connect import connection_to, http_url
 from keepstep.client.queues import REQUEUED, queue_state, why_not_started
-from keepstep.config.addresses import parse_join
+from keepstep.config.addresses import is_loopback, parse_join
 from keepstep.core.job.protection.replica_rules import past_replicas
 from keepstep.core.origin import JobOrigin
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.incidents import IncidentIndex
-from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run
+from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run, refresh_names
 from keepstep.ledger.status import past_status
 from keepstep.ledger.store import LedgerEntry, StoredEntries
 
@@ -68,6 +69,7 @@ def find_run(argument: str | None, option: str | None, *, include_agent_only: bo
     if named is None:
         return newest_run(include_agent_only=include_agent_only)
     run = RunDirectory(Path(named))
+    refresh_names(run.path)
     if not run.path.is_dir():
         raise UsageError(why_not_started(run) or f"there is no run directory {named}")
     if include_agent_only and run.is_agent_only:
@@ -135,6 +137,9 @@ def _exchange(
 ) -> tuple[int, bytes]:
     """Send one request and return the HTTP status and body. Raises RequestFailed."""
     endpoint = replace(parse_join(address.url)[0], named=address.named)
+    if address.host not in ("", socket.gethostname()) and is_loopback(endpoint.host):
+        # Whatever has that port on this machine must not be sent the token.
+        raise RequestFailed(f"the controller at {address.url} can be reached only from {address.host}")
     try:
         connection = connection_to(endpoint, address.tls, timeout_s)
     except UsageError as error:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import tempfile
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,13 +64,28 @@ def read_secret(path: Path, what: str) -> str:
                 raise UsageError(f"{what} {path} is not a regular file")
             if info.st_mode & 0o077:
                 mode = stat.S_IMODE(info.st_mode)
-                raise UsageError(f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}")
-            if info.st_uid not in (os.geteuid(), 0):
+                raise UsageError(
+                    f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}, "
+                    "or move it if its file system has a fixed mode"
+                )
+            if info.st_uid not in (os.geteuid(), 0) and not _is_owned_by_squashed_root(path, info):
                 raise UsageError(f"{what} {path} belongs to another user (UID {info.st_uid})")
             content = read_limited(file, f"{what} {path}", MAX_PEM_BYTES)
     except OSError as error:
         raise UsageError(f"{what} {path} cannot be read: {error.strerror}") from None
     return decode(content, f"{what} {path}")
+
+
+def _is_owned_by_squashed_root(path: Path, info: os.stat_result) -> bool:
+    """Return whether we are root, and the file server gives root's new files this file's owner, as NFS does."""
+    if os.geteuid() != 0:
+        return False
+    try:
+        with tempfile.TemporaryFile(dir=path.resolve().parent) as probe:
+            ours = os.fstat(probe.fileno())
+    except OSError:
+        return False
+    return (ours.st_dev, ours.st_uid) == (info.st_dev, info.st_uid)
 
 
 def check_token(text: str, source: str) -> str:

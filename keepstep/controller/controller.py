@@ -382,7 +382,7 @@ class Controller:
                     )
             for task in self._measurements:
                 task.cancel()
-            await self._writer.close()
+            await self._writer.close(self._shutdown.hard)
 
     async def _next_event(self) -> evt.Event | act.Persist:
         if self._internal_events:

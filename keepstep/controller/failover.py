@@ -172,12 +172,34 @@ class Replicator:
         """Wait until all written entries are committed, so that any later controller has them. Raises
         `SupersededError`.
         """
+        length = self._ledger.tip[0]
+        await self._wait_until(lambda: self.quorum.settled(length), length)
+
+    async def wait_for_contact(self) -> None:
+        """Wait until a majority answers, before acting on entries that cannot be written. Raises `SupersededError`.
+
+        A controller that is cut off from the network loses its file server too, and must not decide alone.
+        """
+        length = self._ledger.tip[0]
+        await self._wait_until(lambda: self.quorum.is_in_contact(self._responsive(), length), length + 1)
+
+    def _responsive(self) -> list[str]:
+        return [name for name in self.quorum.followers if self._connected(name) and not self._is_silent(name)]
+
+    def _is_silent(self, name: str) -> bool:
+        link = self._links[name]
+        return clock.running_s() - link.last_seen_s > max(
+            UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s
+        )
+
+    async def _wait_until(self, may_act: Callable[[], bool], length: int) -> None:
         if not self.quorum.followers or self._released.is_set():
             return
-        length, began_s, warned = self._ledger.tip[0], clock.running_s(), False
+        began_s = clock.running_s()
+        warned = False
         async with self._changed:
             self._changed.notify_all()
-            while not (self.quorum.settled(length) or self._released.is_set()):
+            while not (may_act() or self._released.is_set()):
                 if self.quorum.superseded:
                     self.has_stepped_down = True
                     raise SupersededError("a controller on another node has taken over")
@@ -315,7 +337,13 @@ class Replicator:
 
     def _start_replication(self, name: str) -> None:
         if name in self._nodes and (name not in self._tasks or self._tasks[name].done()):
-            self._tasks[name] = asyncio.create_task(self._replicate(name), name=f"ledger-to-{name}")
+            self._tasks[name] = asyncio.create_task(self._try_to_replicate(name), name=f"ledger-to-{name}")
+
+    async def _try_to_replicate(self, name: str) -> None:
+        try:
+            await self._replicate(name)
+        except (KeepstepError, OSError) as error:  # `run` starts another attempt
+            self._ineligible[name] = clock.running_s() + NO_REPLY_RETRY_S, f"was not sent the ledger: {error}"
 
     async def _replicate(self, name: str) -> None:
         """Keep one follower's ledger up to date while its agent is connected."""
@@ -333,10 +361,7 @@ class Replicator:
                 async with self._changed:
                     await self._change_within(POLL_S)
                 continue
-            link = self._links[name]
-            if clock.running_s() - link.last_seen_s > max(
-                UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s
-            ):
+            if self._is_silent(name):
                 # Unacknowledged data would be queued ahead of the message that tells the node it was
                 # replaced.
                 await asyncio.sleep(RETRY_S)

@@ -1,6 +1,6 @@
 """Writes the state machine's decisions to the local ledger and its followers before they are executed.
 
-If the disk is full, the job continues, and entries wait in memory until there is space.
+If the disk is full or does not answer, the job continues, and entries wait in memory until it works again.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from keepstep.controller.failover import Replicator
@@ -22,6 +21,8 @@ from keepstep.ledger.store import Ledger, LedgerEntry, LedgerWriteFailed, canoni
 
 MAX_BACKLOG_BYTES = 16 << 20
 RETRY_S = 1.0
+WRITE_TIMEOUT_S = 10.0
+CLOSE_TIMEOUT_S = 3600.0  # the entries in memory include the job's end
 
 Items = Sequence[tuple[str, Mapping[str, Any]]]  # the kind and body of each entry
 
@@ -53,7 +54,10 @@ class LedgerWriter:
         self._lost = 0  # entries after the backlog
         self._retry_s = 0.0
         self._is_failing = False
-        self._executor = ThreadPoolExecutor(1, "keepstep-ledger")
+        self._timeout_s = WRITE_TIMEOUT_S
+        # A write that has timed out cannot be cancelled, so its result is collected before the next one begins.
+        self._overdue: asyncio.Task[list[LedgerEntry] | LedgerWriteFailed] | None = None
+        self._overdue_batch: _DeferredBatch | None = None  # its entries in the backlog
 
     async def write(self, entries: Sequence[Persist]) -> None:
         """Write entries durably, or report the failure. Raises `SupersededError`.
@@ -63,6 +67,7 @@ class LedgerWriter:
         if not entries and not (self._is_behind() and time.monotonic() >= self._retry_s):
             return
         items: Items = [(entry.kind, entry.body) for entry in entries]
+        overdue = self._overdue
         try:
             await self._write_backlog()
             written = await self._append(items) if items else []
@@ -72,6 +77,10 @@ class LedgerWriter:
                 self._report(PersistFailed(reason=str(failure)))
             self._retry_s = time.monotonic() + RETRY_S
             self._defer(items)
+            if self._overdue is not overdue:
+                self._overdue_batch = self._backlog[0] if self._backlog else None
+            if items:
+                await self._replicator.wait_for_contact()
             return
         if self._is_failing:
             self._is_failing = False
@@ -80,26 +89,57 @@ class LedgerWriter:
             self._incidents.read(line)
         await self._replicator.wait_for_commit()
 
-    async def close(self) -> None:
-        """Try the waiting entries once more, and shut down the writer thread."""
+    async def close(self, abort: asyncio.Event) -> None:
+        """Try the waiting entries once more. `abort` ends the wait for storage that does not answer."""
+        if self._overdue is not None and not self._overdue.done() and not abort.is_set():
+            self._log_line(f"waiting for the storage of {self._ledger.path}", "warning")
+            aborted = asyncio.create_task(abort.wait())
+            waits: set[asyncio.Future[Any]] = {self._overdue, aborted}
+            await asyncio.wait(waits, timeout=CLOSE_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            aborted.cancel()
+        if not abort.is_set():
+            self._timeout_s = CLOSE_TIMEOUT_S
         try:
             await self._write_backlog()
         except LedgerWriteFailed:
             missing = self._lost + sum(len(batch.items) for batch in self._backlog)
             self._log_line(f"the ledger is still not writable: {missing} entries are missing", "error")
-        finally:
-            self._executor.shutdown(wait=True)
 
     def _is_behind(self) -> bool:
-        return bool(self._backlog or self._lost)
+        return bool(self._backlog or self._lost or self._overdue)
 
     async def _append(self, items: Items, time_ns: int | None = None) -> list[LedgerEntry]:
-        # Write in a thread, so that a slow disk does not block the agent connections.
-        written = await asyncio.get_running_loop().run_in_executor(
-            self._executor, self._ledger.append_all, items, time_ns
-        )
+        writing = asyncio.create_task(self._append_in_thread(items, time_ns))
+        await asyncio.wait({writing}, timeout=self._timeout_s)
+        if not writing.done():
+            self._overdue = writing
+            raise self._timeout_error()
+        if isinstance(result := writing.result(), LedgerWriteFailed):
+            raise result
+        return result
+
+    async def _append_in_thread(
+        self, items: Items, time_ns: int | None
+    ) -> list[LedgerEntry] | LedgerWriteFailed:
+        try:
+            written = await asyncio.to_thread(self._ledger.append_all, items, time_ns)
+        except LedgerWriteFailed as failure:
+            return failure
         self._replicator.on_written(written)
         return written
+
+    def _timeout_error(self) -> LedgerWriteFailed:
+        return LedgerWriteFailed(f"cannot write {self._ledger.path}: no answer within {self._timeout_s:g} s")
+
+    def _collect_overdue(self) -> None:
+        """Take the entries that were written late off the backlog. Raises LedgerWriteFailed while that write runs."""
+        if self._overdue is None:
+            return
+        if not self._overdue.done():
+            raise self._timeout_error()
+        if self._overdue_batch is not None and not isinstance(self._overdue.result(), LedgerWriteFailed):
+            self._backlog_bytes -= self._backlog.popleft().size
+        self._overdue = None
 
     def _defer(self, items: Items) -> None:
         """Keep entries for a later attempt. Past the limit, all further ones are lost, which leaves one gap."""
@@ -125,6 +165,7 @@ class LedgerWriter:
         """Write the waiting entries with their original times. Raises LedgerWriteFailed."""
         if not self._is_behind():
             return
+        self._collect_overdue()
         while self._backlog:
             await self._append(self._backlog[0].items, self._backlog[0].time_ns)
             self._backlog_bytes -= self._backlog.popleft().size

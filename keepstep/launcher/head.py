@@ -60,9 +60,9 @@ from keepstep.launcher.node import NodeExit, agent_config
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.launcher.signals import handling_signals
-from keepstep.ledger.rundir import RunDirectory, new_token
+from keepstep.ledger.rundir import RunDirectory, new_token, refresh_names
 from keepstep.ledger.signing import HeadRecorder
-from keepstep.ledger.store import Ledger, LedgerWriteFailed
+from keepstep.ledger.store import Ledger
 from keepstep.platforms.slurm.preemption import Slurm
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.transport.auth import read_token, view_token
@@ -98,6 +98,7 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
     if options.network is not None:
         warnings += network_warnings(options.policy)
     run_dir = RunDirectory(options.run_dir)
+    refresh_names(run_dir.path)
     if (moved := archive_previous_run(run_dir, options)) is not None:
         warnings = [*warnings, moved]
     resumed = _open_existing_run(options, run_dir)
@@ -139,10 +140,10 @@ def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor 
             job.terminal.close()
             over = not options.workers_may_outlive or resume.has_ended(ledger)
     finally:
-        with contextlib.suppress(LedgerWriteFailed):
-            ledger.close()
+        ledger.close()
         if over:
-            run_dir.withdraw_address()
+            with contextlib.suppress(OSError):  # the job's exit code stands
+                run_dir.withdraw_address()
         sock.close()
 
 
@@ -264,11 +265,12 @@ class _Job:
             )
         dashboard = OnDemandDashboard(self._run_dir, log_line)
         with handling_signals({*STOP_SIGNALS, *self._options.signals}, self._on_stop_signal):
+            # The first attempt precedes the first ledger entry.
+            error = await asyncio.to_thread(self._save_address, server.url)
             server.start()
-            publishing = asyncio.create_task(self._publish(server.url, dashboard), name="publish")
-            await asyncio.sleep(0)  # the first attempt precedes the first ledger entry
+            publishing = asyncio.create_task(self._publish(server.url, dashboard, error), name="publish")
             if options.slurm_borrow is not None:
-                backend = slurm_backend(options, self._run_dir, server.url, job)
+                backend = await asyncio.to_thread(slurm_backend, options, self._run_dir, server.url, job)
                 self.controller.preemption = PreemptionRunner(backend, self.controller.report)
             node = options.node
             agent = None if node is None else asyncio.create_task(self._agent(server.url, node), name="agent")
@@ -306,7 +308,7 @@ class _Job:
                 await server.stop()
                 if self._node_exit is None:
                     await dashboard.close()
-            heads.seal()
+            await asyncio.to_thread(heads.seal)
             if self._node_exit is not None:
                 assert agent is not None and node is not None
                 try:
@@ -343,9 +345,9 @@ class _Job:
                 "this node's workers keep running, and join the next controller", "warning"
             )
 
-    async def _publish(self, url: str, dashboard: OnDemandDashboard) -> None:
-        """Save the job's address as soon as the disk allows it. Then start the dashboard, which reads it."""
-        if error := self._save_address(url):
+    async def _publish(self, url: str, dashboard: OnDemandDashboard, error: OSError | None) -> None:
+        """After an `error`, save the job's address as soon as possible. Then start the dashboard, which reads it."""
+        if error:
             self.terminal.log_line(
                 "cannot save the job's address, so keepstep status and a restarted controller will "
                 f"not find it until the run directory is writable: {error}",
@@ -353,7 +355,7 @@ class _Job:
             )
             while error:
                 await asyncio.sleep(PUBLISH_RETRY_S)
-                error = self._save_address(url)
+                error = await asyncio.to_thread(self._save_address, url)
             self.terminal.log_line("the job's address has been saved")
         if (endpoint := self._options.telemetry.dashboard) is not None:
             dashboard.start(endpoint, view_token(self.controller.token, self.controller.spec.job))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import math
 import os
 import re
 import time
@@ -21,16 +22,16 @@ from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import MissingFileError, read_text
 from keepstep.inputs.limits import MAX_EXCLUSION_BYTES, MAX_EXCLUSIONS
-from keepstep.ledger.rundir import DEFAULT_PARENT
+from keepstep.ledger.rundir import DEFAULT_PARENT, is_storage_failure, refresh_names
 
 DEFAULT_DIRECTORY = DEFAULT_PARENT / "excluded-nodes"
 LIFETIME_S = 72 * 3600
 MAX_UNIX_TIME_S = 1 << 35
 # A machine's name becomes part of a path, and of an option of sbatch.
-_FILE_NAME = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})\.json")
+_FILE_NAME = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9._-]{0,63})\.(?i:json)")
 _FLAGS = ("manual", "seen_down", "repaired")  # false if they are omitted
 _FIELD_TYPES = {"reason": str, "job": str, "since_s": int, "until_s": int, **dict.fromkeys(_FLAGS, bool)}
-_TYPE_NAMES = {str: "a string", int: "a Unix time in whole seconds", bool: "true or false"}
+_TYPE_NAMES = {str: "a string", int: "a Unix time in seconds", bool: "true or false"}
 
 
 class ExclusionRecord:
@@ -38,6 +39,7 @@ class ExclusionRecord:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self._last_read: dict[str, Exclusion] = {}
 
     def read(self, warn: Callable[[str], None]) -> dict[str, Exclusion]:
         """Return the exclusions that have not expired, by machine. `warn` is told of each file that is skipped.
@@ -45,24 +47,26 @@ class ExclusionRecord:
         Raises:
             OSError: If the directory exists and cannot be listed.
         """
-        try:
-            with os.scandir(self.directory) as entries:
-                names = sorted(entry.name for entry in islice(entries, MAX_EXCLUSIONS + 1))
-        except FileNotFoundError:
-            return {}
+        names = self._names(most=MAX_EXCLUSIONS + 1)
         if len(names) > MAX_EXCLUSIONS:
             warn(f"only {MAX_EXCLUSIONS:,} files of {self.directory} are read: delete the old ones")
         found = {}
         for match in filter(None, map(_FILE_NAME.fullmatch, names[:MAX_EXCLUSIONS])):
             try:
-                exclusion = self._read_file(match[1])
+                exclusion = _read_file(self.directory / match[0])
             except MissingFileError:
                 continue  # it was lifted a moment ago
             except UsageError as error:
-                warn(f"{error}: node {match[1]} is not excluded until the file is corrected")
-                continue
+                if not is_storage_failure(error):
+                    warn(f"{error}: node {match[1]} is not excluded until the file is corrected")
+                    continue
+                if match[1] not in self._last_read:
+                    warn(f"{error}: node {match[1]} is not excluded until the file can be read")
+                    continue
+                exclusion = self._last_read[match[1]]
             if time.time() < exclusion.until_s:
                 found[exclusion.node] = exclusion
+        self._last_read = dict(found)
         return found
 
     def write(self, exclusion: Exclusion) -> None:
@@ -70,37 +74,52 @@ class ExclusionRecord:
         fields = dataclasses.asdict(exclusion)
         del fields["node"]
         self.directory.mkdir(parents=True, exist_ok=True)
-        write_atomically(self._file(exclusion.node), json.dumps(fields, indent=2).encode() + b"\n")
+        write_atomically(
+            self.directory / f"{exclusion.node}.json", json.dumps(fields, indent=2).encode() + b"\n"
+        )
+        self._last_read[exclusion.node] = exclusion
 
     def replace(self, old: Exclusion, new: Exclusion) -> None:
         """Write `new`, unless `old` has been lifted or changed since it was read. Raises OSError."""
         with contextlib.suppress(UsageError):
-            if self._read_file(old.node) == old:
+            if (paths := self._files(old.node)) and _read_file(paths[-1]) == old:
                 self.write(new)
 
     def remove(self, machine: str) -> bool:
         """Lift a machine's exclusion, and return whether it had one. Raises OSError."""
-        if _FILE_NAME.fullmatch(f"{machine}.json"):
-            with contextlib.suppress(FileNotFoundError):
-                self._file(machine).unlink()
-                return True
-        return False
+        paths = self._files(machine)
+        for path in paths:
+            path.unlink(missing_ok=True)
+        return bool(paths)
 
-    def _file(self, machine: str) -> Path:
-        return self.directory / f"{machine}.json"
+    def _names(self, most: int | None) -> list[str]:
+        """Return the directory's names in order, so that NODE.json overrides NODE.JSON."""
+        if not self.directory.exists():
+            refresh_names(self.directory)
+        try:
+            with os.scandir(self.directory) as entries:
+                return sorted(entry.name for entry in islice(entries, most))
+        except FileNotFoundError:
+            return []
 
-    def _read_file(self, machine: str) -> Exclusion:
-        path = self._file(machine)
-        fields = parse_json(read_text(path, limit_bytes=MAX_EXCLUSION_BYTES), str(path))
-        if not isinstance(fields, dict):
-            raise UsageError(f"{path} must hold a JSON object")
-        for flag in _FLAGS:
-            fields.setdefault(flag, False)
-        for name, expected in _FIELD_TYPES.items():
-            value = fields.get(name)
-            if type(value) is not expected or (isinstance(value, int) and not 0 <= value < MAX_UNIX_TIME_S):
-                raise UsageError(f"{path}: {name} must be {_TYPE_NAMES[expected]}")
-        return Exclusion(node=machine, **{name: fields[name] for name in _FIELD_TYPES})
+    def _files(self, machine: str) -> list[Path]:
+        matches = filter(None, map(_FILE_NAME.fullmatch, self._names(most=None)))
+        return [self.directory / match[0] for match in matches if match[1] == machine]
+
+
+def _read_file(path: Path) -> Exclusion:
+    fields = parse_json(read_text(path, limit_bytes=MAX_EXCLUSION_BYTES), str(path))
+    if not isinstance(fields, dict):
+        raise UsageError(f"{path} must hold a JSON object")
+    for flag in _FLAGS:
+        fields.setdefault(flag, False)
+    for name, expected in _FIELD_TYPES.items():
+        value = fields.get(name)
+        if expected is int and isinstance(value, float) and math.isfinite(value):
+            value = fields[name] = math.floor(value)
+        if type(value) is not expected or (isinstance(value, int) and not 0 <= value < MAX_UNIX_TIME_S):
+            raise UsageError(f"{path}: {name} must be {_TYPE_NAMES[expected]}")
+    return Exclusion(node=path.stem, **{name: fields[name] for name in _FIELD_TYPES})
 
 
 def new_exclusion(machine: str, reason: str, job: str, *, manual: bool) -> Exclusion:

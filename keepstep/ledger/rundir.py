@@ -6,7 +6,7 @@ ends), logs/, reports/, evidence/.
 
 from __future__ import annotations
 
-import contextlib
+import errno
 import json
 import os
 import pwd
@@ -22,6 +22,18 @@ from keepstep.wire.transport.tls import TlsFiles
 
 DEFAULT_PARENT = Path("keepstep-runs")
 _PARTS = ("logs", "reports", "evidence")
+_STORAGE_ERRNOS = frozenset(
+    {
+        errno.EIO,
+        errno.ESTALE,
+        errno.ENOSPC,
+        errno.EDQUOT,
+        errno.EROFS,
+        errno.ETIMEDOUT,
+        errno.ENOTCONN,
+        errno.ESHUTDOWN,
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,11 +188,15 @@ class RunDirectory:
         A controller on another machine cannot be checked from here and is assumed to be running. Raises
         `AccessDeniedError` if the address file is unreadable, since another user's controller may be running.
         """
+        refresh_names(self.path)
         try:
             raw: Any = json.loads(self.address_file.read_text())
             token = (self.path / raw["token_file"]).read_text().strip()
             tls = TlsFiles(**raw["tls"]) if "tls" in raw else None
-            elsewhere = raw.get("machine", pid_scope()) != pid_scope()
+            if raw.get("machine") and pid_scope():
+                elsewhere = raw["machine"] != pid_scope()
+            else:  # /proc is hidden on one side
+                elsewhere = raw.get("host", socket.gethostname()) != socket.gethostname()
             found = Address(
                 url=str(raw["url"]), token=token, pid=int(raw["pid"]), job=str(raw["job"]), tls=tls,
                 host=str(raw.get("host") or "another machine") if elsewhere else "",
@@ -198,8 +214,26 @@ def refresh_names(folder: Path) -> None:
 
     An NFS client remembers for up to a minute that a name was absent, unless its directory is listed.
     """
-    with contextlib.suppress(OSError):
+    try:
         os.listdir(folder)
+    except FileNotFoundError:
+        if folder.parent != folder:  # the directory itself may be new
+            refresh_names(folder.parent)
+    except OSError:
+        pass
+
+
+def is_storage_failure(error: BaseException | None) -> bool:
+    """Return whether full or failing storage is among the causes of an error, so that a later attempt may succeed."""
+    while error is not None:
+        if isinstance(error, OSError) and error.errno in _STORAGE_ERRNOS:
+            return True
+        if getattr(error, "sqlite_errorname", "").startswith(
+            ("SQLITE_IOERR", "SQLITE_FULL", "SQLITE_CANTOPEN")
+        ):
+            return True
+        error = error.__context__
+    return False
 
 
 def new_token() -> str:

@@ -60,23 +60,30 @@ class LogCollector:
         """
         if abort.is_set() or self._snapshot()["generation"] is None:
             return
-        incidents_by_node = _incidents_by_node(incidents)
-        remote = ({node for node, _ in places.values()} | set(incidents_by_node)) - self._local_nodes(places)
-        targets = [node for node in nodes if node in remote]
-        if not targets:
-            return
-        everything = asyncio.gather(
-            *(
-                self._collect_from(node, self._requests(node, incidents_by_node.get(node, ())))
-                for node in targets
-            )
-        )
+        everything = asyncio.create_task(self._collect_remote(nodes, incidents, dict(places)))
         aborted = asyncio.create_task(abort.wait())
         waits: set[asyncio.Future[Any]] = {everything, aborted}
         await asyncio.wait(waits, timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         aborted.cancel()
         everything.cancel()
         await asyncio.gather(everything, return_exceptions=True)  # else asyncio logs the cancellation
+
+    async def _collect_remote(
+        self,
+        nodes: Sequence[str],
+        incidents: Sequence[Mapping[str, Any]],
+        places: Mapping[int, tuple[str, int]],
+    ) -> None:
+        incidents_by_node = _incidents_by_node(incidents)
+        local = await asyncio.to_thread(self._local_nodes, places)
+        remote = ({node for node, _ in places.values()} | set(incidents_by_node)) - local
+        await asyncio.gather(
+            *(
+                self._collect_from(node, self._requests(node, incidents_by_node.get(node, ())))
+                for node in nodes
+                if node in remote
+            )
+        )
 
     def _local_nodes(self, places: Mapping[int, tuple[str, int]]) -> set[str]:
         """Return the nodes that share this run directory and so have nothing to copy."""

@@ -189,6 +189,13 @@ class Quorum:
         have = 1 + sum(self.held.get(follower, -1) >= length for follower in self.followers)
         return have >= majority(self.seats) and not self.superseded
 
+    def is_in_contact(self, responsive: Collection[str], length: int) -> bool:
+        """Return whether so many followers still answer this controller that the others cannot elect another."""
+        if len(self.seats) <= 2:
+            return self.settled(length)
+        have = 1 + sum(follower in responsive for follower in self.followers)
+        return have >= majority(self.seats) and not self.superseded
+
     def answered(self, follower: str, request: AppendEntries, reply: AppendEntriesReply) -> None:
         """Record a follower's reply."""
         if reply.term > self.term:

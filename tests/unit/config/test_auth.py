@@ -84,3 +84,24 @@ def test_incomplete_tls_files_are_rejected(tmp_path: Path) -> None:
     given["tls_key"] = "c.pem"
     with pytest.raises(UsageError, match=r"--tls-cert .*a.pem cannot be read"):
         resolve_credentials(given, resolve(given, {}, tmp_path), {})
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_accepts_another_owner_only_where_its_own_files_get_that_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = token_file(tmp_path)
+    os.chown(path, 65534, -1)
+    with pytest.raises(UsageError, match="belongs to another user"):
+        read_token_file(path)
+    fstat = os.fstat
+
+    def squashed(fd: int) -> os.stat_result:
+        info = fstat(fd)
+        return os.stat_result((*info[:4], info.st_uid or 65534, *info[5:]))
+
+    monkeypatch.setattr(os, "fstat", squashed)
+    assert read_token_file(path) == TOKEN
+    os.chown(path, 1234, -1)
+    with pytest.raises(UsageError, match="belongs to another user"):
+        read_token_file(path)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +15,8 @@ from keepstep.config.failover_state import read_failover_state
 from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
 from keepstep.launcher import failover, successor
-from keepstep.launcher.head import _spec
+from keepstep.launcher.head import _open_existing_run, _spec
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger, LedgerEntry, restore
 
 # Options that are specific to a machine, or secret. `job_named` is always true after a failover.
@@ -162,3 +165,29 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "net_monitor": "yes", "net_window": "3.0", "redundancy": "off", "dashboard": "off",
         "exclusions_dir": str(tmp_path / "excluded"), "on_nan": "retry",
     }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("operation", "error"), [("create", errno.EDQUOT), ("fsync", errno.ENOSPC), ("read", errno.EIO)]
+)
+def test_successor_waits_for_its_storage(tmp_path, file_server, monkeypatch, operation, error) -> None:
+    options = options_of(tmp_path)
+    kit = failover.failover_config(options, _spec(options), (), 0).kit
+    state = {"kit": kit, "seat": "b", "term": 2, "seats": ["b"], "advertise": "127.0.0.1", "gone_since_s": 1}
+    (file_server.root / FAILOVER_STATE_FILE).write_text(json.dumps(state))
+    (file_server.root / "token").write_text("a-token-of-these-tests")
+    with Ledger(tmp_path / "ledger.sqlite") as ledger:
+        entry = ledger.append("job", {})
+    (file_server.root / ENTRIES_FILE).write_text(json.dumps(dataclasses.astuple(entry)))
+
+    def launch(options: RunOptions, warnings: object) -> int:
+        resumed = _open_existing_run(options, RunDirectory(options.run_dir))
+        resumed.ledger.close()
+        assert (resumed.entries, resumed.token) == ((entry,), "a-token-of-these-tests")
+        return 7
+
+    node = file_server.mount("node", fixed_mode=0o644)
+    node.fail([operation], error)
+    monkeypatch.setattr(successor, "launch", launch)
+    monkeypatch.setattr(successor, "time", SimpleNamespace(sleep=lambda _: node.resume()))
+    assert successor.run_successor(node.path) == 7

@@ -1,6 +1,7 @@
 """The record of excluded machines, and how a controller and `keepstep undrain` use it."""
 
 import asyncio
+import errno
 import json
 import time
 from dataclasses import replace
@@ -135,3 +136,30 @@ def test_undrain_deletes_nothing_outside_the_record(tmp_path, monkeypatch):
     (tmp_path / "config.json").touch()
     assert run(["undrain", "../../config"]) != 0
     assert (tmp_path / "config.json").exists()
+
+
+def test_first_exclusion_from_another_machine_is_seen_at_once(file_server):
+    job = SyncedJob(file_server.mount("node", cache_s=60).path / "runs/excluded")
+    SyncedJob(file_server.root / "runs/excluded").do(ExcludeMachine(machine="n3", reason="fan"))
+    job.do()
+    assert job.excluded == ["n3"]
+
+
+def test_failed_read_lifts_no_exclusion(file_server):
+    node = file_server.mount("node")
+    job = SyncedJob(node.path)
+    job.do(ExcludeMachine(machine="n3", reason="fan"))
+    node.fail(["open"], errno.EIO)
+    job.do(ExcludeMachine(machine="n4", reason="fan"))
+    assert job.excluded == ["n3", "n4"]
+
+
+def test_file_with_a_capital_suffix_and_fractional_times_applies_until_it_is_lifted(tmp_path):
+    fields = {"reason": "fan", "job": "", "since_s": 5.0, "until_s": time.time() + 600}
+    (tmp_path / "n3.JSON").write_text(json.dumps(fields))
+    record = ExclusionRecord(tmp_path)
+    old = record.read(pytest.fail)["n3"]
+    record.replace(old, replace(old, seen_down=True))
+    assert record.read(pytest.fail)["n3"].seen_down
+    assert record.remove("n3")
+    assert record.read(pytest.fail) == {}

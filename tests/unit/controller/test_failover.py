@@ -15,9 +15,13 @@ import pytest
 
 from keepstep.controller import failover as module
 from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError, join_with_or
+from keepstep.controller.metrics import EventCounters
+from keepstep.controller.persistence import LedgerWriter
+from keepstep.core.actions import Persist
 from keepstep.core.failover.election import FIRST_VOTER, Follower, Quorum
 from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger
 from keepstep.wire.codec import encode, from_json
 from keepstep.wire.messages import AgentHello, Answer
@@ -329,3 +333,41 @@ def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
 
 def test_join_with_or_formats_names() -> None:
     assert [join_with_or("abc"), join_with_or("ab"), join_with_or("a")] == ["a, b or c", "a or b", "a"]
+
+
+def test_controller_without_its_ledger_acts_only_while_a_majority_answers(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with job.running():
+            first, second = job.replicator.quorum.followers
+        job.ledger.close()  # every write fails from now on
+        writer = LedgerWriter(job.ledger, IncidentIndex(), EventCounters(), job.replicator, print, print)
+        monkeypatch.setattr(module, "COMMIT_TIMEOUT_S", 0.05)
+        job.away.add(first)
+        await writer.write([Persist(kind="note", body={})])
+        job.silent.add(second)
+        with pytest.raises(module.SupersededError, match="could not reach its followers"):
+            await writer.write([Persist(kind="note", body={})])
+
+    asyncio.run(scenario())
+
+
+def test_ledger_that_cannot_be_read_for_a_while_only_delays_failover(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "NO_REPLY_RETRY_S", 0.3)
+    job.replicator._recent.clear()
+    hidden = job.ledger.path.rename(job.ledger.path.with_name("hidden"))
+
+    async def repair() -> None:
+        await wait_until_async(lambda: "was not sent the ledger" in "".join(job.logs))
+        hidden.rename(job.ledger.path)
+
+    async def scenario() -> None:
+        repairing = asyncio.create_task(repair())
+        async with job.running():
+            await repairing
+            assert len(job.replicator.quorum.followers) == 2
+
+    asyncio.run(scenario())

@@ -2,6 +2,8 @@
 
 import asyncio
 import errno
+import os
+import threading
 import time
 from unittest import mock
 
@@ -11,7 +13,7 @@ from keepstep.controller import persistence
 from keepstep.controller.failover import Replicator
 from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
-from keepstep.core.events import PersistResumed
+from keepstep.core.events import PersistFailed, PersistResumed
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger
 
@@ -33,7 +35,7 @@ class Writing:
         asyncio.run(self.writer.write([Persist(kind="note", body=body) for body in bodies]))
 
     def close(self):
-        asyncio.run(self.writer.close())
+        asyncio.run(self.writer.close(asyncio.Event()))
 
     def stored(self):
         assert self.ledger.verify().flaw is None
@@ -93,3 +95,33 @@ def test_entries_that_were_never_written_are_counted_at_the_end(writing):
         writing.write({"n": 1}, {"n": 2})
         writing.close()
     assert writing.logs[-1] == "the ledger is still not writable: 2 entries are missing"
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("first", [{"n": 1}, {"about": "deputies", "were": []}])
+def test_hung_write_delays_no_decision_and_is_not_repeated(writing, monkeypatch, fails, first):
+    answers = threading.Event()
+    write = writing.ledger._write
+
+    def hang_once(rows):
+        monkeypatch.setattr(writing.ledger, "_write", write)
+        assert answers.wait(60)
+        if fails:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        write(rows)
+
+    async def scenario():
+        for body in (first, {"n": 2}, {"n": 3}):
+            await writing.writer.write([Persist(kind="note", body=body)])
+        assert writing.stored() == []
+        asyncio.get_running_loop().call_soon(answers.set)
+        await writing.writer.close(asyncio.Event())
+
+    monkeypatch.setattr(writing.ledger, "_write", hang_once)
+    writing.writer._timeout_s = 0.01
+    asyncio.run(scenario())
+    kept = [] if fails and "about" in first else [first]
+    assert writing.stored() == [*kept, {"n": 2}, {"n": 3}]
+    assert writing.events == [
+        PersistFailed(reason=f"cannot write {writing.ledger.path}: no answer within 0.01 s")
+    ]
