@@ -1,0 +1,113 @@
+"""What becomes of a changed input, by its name. One rank records all the files of a test, and one warm-up reads them."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.unit.transparent.sandbox.test_inputs import RANK, WARM_UP, any_site, run  # noqa: F401
+
+pytestmark = pytest.mark.slow
+
+SETUP = """
+    import importlib.util, json, mmap
+    result = []
+    holders = []
+    for name, use in json.loads((BASE / "cases").read_text()):
+        try:
+            if use == "import":
+                spec = importlib.util.spec_from_file_location(f"module_{len(result)}", os.path.abspath(name))
+                module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+                sys.dont_write_bytecode = True
+                spec.loader.exec_module(module)
+                result.append(module.__doc__)
+                continue
+            with open(name, "rb") as file:
+                result.append(file.read(5).decode().strip("'"))
+                if use == "map":
+                    holders.append(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))
+        except FileNotFoundError:
+            result.append(None)
+"""
+FIRST_ROUND = "process_inputs().held.scan(with_children=False)"
+SIZES_BYTES = {"small": 5, "large": (1 << 20) + 1}
+
+
+class Case(NamedTuple):
+    name: str
+    size: str = "small"
+    use: str = "read"  # or map, import
+    change: str = "replace"  # or remove
+
+
+def write(path: Path, text: str, size: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draft = path.with_name("draft")
+    draft.write_text(repr(text))
+    os.truncate(draft, SIZES_BYTES[size])
+    draft.replace(path)
+
+
+def outcomes(site, cases: list[Case]) -> dict[Case, str]:
+    """Return for each case how a replacement treats the change."""
+    folders = [f"case{number:04}" for number in range(len(cases))]
+    paths = {case: site.cwd / folder / case.name for folder, case in zip(folders, cases, strict=True)}
+    for case, path in paths.items():
+        write(path, "old", case.size)
+        path.with_name("neighbor").touch()
+    (site.base / "cases").write_text(json.dumps([(str(path), case.use) for case, path in paths.items()]))
+    assert set(run(site, RANK, SETUP, FIRST_ROUND)) == {"old"}
+    time.sleep(0.02)  # file times are coarse
+    for case, path in paths.items():
+        if case.change == "remove":
+            path.unlink()
+        else:
+            write(path, "new", case.size)
+    texts, reported = run(site, WARM_UP, SETUP)
+    named = {"reported": reported}
+    found = {}
+    for case, folder, text in zip(cases, folders, texts, strict=True):
+        levels = (level for level, lines in named.items() if any(folder in line for line in lines))
+        found[case] = next(levels, "supplied" if text == "old" else "silent")
+    return found
+
+
+TABLE = {
+    Case("labels.txt"): "supplied",
+    Case("labels.txt", change="remove"): "supplied",
+    Case("model.py", use="import"): "supplied",
+    Case("tokens.bin", "large"): "reported",
+    Case("tokens.bin", "large", change="remove"): "reported",
+    Case("tokens.bin", use="map"): "reported",
+    Case("samples-0.pt", "large"): "reported",
+    Case("wandb/tokens.bin", "large"): "reported",
+    Case(".cache/tokens.bin", "large"): "reported",
+    Case("secrets/tokens.bin", "large"): "reported",
+    Case("site-packages/losses.py", use="import"): "reported",
+    Case("python-packages/tokens.bin", "large", "map"): "silent",
+    Case("site-packages/tokens.bin", "large"): "silent",
+    Case("lib/python3/tokens.bin", "large"): "silent",
+    Case("lib/python3/model.py", use="import"): "silent",
+    Case("secrets/tokens.bin", "large", "map"): "reported",
+    Case("tokens.lock", "large"): "silent",
+    Case("x-packages/labels.txt"): "silent",
+    Case("kv_cache/attention.py", use="import"): "silent",
+    Case("answer_key.json"): "silent",
+    Case("secrets/keys.py", use="import"): "supplied",
+    Case("labels.lock"): "silent",
+    Case(".cache/tokens.bin", "large", change="remove"): "silent",
+    Case("train-0.pt", "large", "map"): "silent",
+    Case("train.yaml", use="map"): "supplied",
+    Case("train-0.pt", "large"): "silent",
+    Case("literature.pt", "large"): "silent",
+    Case("last.ckpt"): "silent",
+}
+
+
+def test_each_change_has_the_outcome_in_the_table(any_site):  # noqa: F811
+    assert outcomes(any_site, list(TABLE)) == TABLE
