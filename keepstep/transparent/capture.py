@@ -21,10 +21,10 @@ from keepstep.transparent.external import service as external_resources
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
+from keepstep.transparent.sandbox.file_clock import dividing_time_ns
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
-from keepstep.transparent.sandbox.recorder import file_time_ns
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.interpreter.stack import Stack
@@ -203,7 +203,8 @@ class RouteTracker:
     def extend_setup(self) -> None:
         """Let warm-ups see the files that the job has created until now, as they see those of its setup."""
         if self._route.files:
-            history = dataclasses.replace(History.decode(self._route.files), first_commit_ns=file_time_ns())
+            history = History.decode(self._route.files)
+            history = dataclasses.replace(history, first_commit_ns=dividing_time_ns(history.directories))
             self._route = dataclasses.replace(self._route, files=history.encode())
 
     def release(self) -> None:
@@ -244,9 +245,9 @@ class RouteTracker:
         return CommitRecord(state, route), problems + ((unreachable,) if unreachable else ())
 
     def _with_inputs(self, route: WarmupRoute, inputs: RankInputs) -> WarmupRoute:
-        process_inputs().end_segment(is_waypoint=len(route.waypoints) > len(self._route.waypoints))
+        process_inputs().reads.end_segment(is_waypoint=len(route.waypoints) > len(self._route.waypoints))
         files = inputs.completed(route.files)
-        held_files = process_inputs().held.page()
+        held_files = process_inputs().reads.held.page()
         if files is route.files and held_files is route.held_files:
             return route
         return dataclasses.replace(route, files=files, held_files=held_files)

@@ -58,7 +58,7 @@ from keepstep.worker.session.watchers.nan_watch import NanWatch
 from keepstep.worker.transfer import pinned
 
 MAX_LISTED = 3
-MAX_ASSUMED = 32  # variables that an incident names
+MAX_ASSUMED = 32  # variables that an incident names, and inputs
 
 MISALIGNED = (
     "the ranks call optimizer.step() different numbers of times, so they have no common step to recover to. "
@@ -214,13 +214,25 @@ class CommitCoordinator:
         self._begin_segment()
 
     def _report_assumptions(self) -> None:
-        """Tell the open incident what the restored snapshot had not checked at its commit point."""
+        """Tell the open incident what the restored snapshot had not checked, and which inputs have changed."""
         assumptions = self._script.heap.assumptions
         names = [name[:200] for name in assumptions.constant]
         if len(names) > MAX_ASSUMED:
             names[MAX_ASSUMED:] = [f"{len(names) - MAX_ASSUMED} more variables"]
-        reasons = filter(None, (assumptions.unverified, library_limits.why_restore_is_unverified()))
-        report_assumed(self._session, [*names, LIBRARY_STATE], "; ".join(reasons))
+        inputs = self._inputs.differences
+        listed = [text[:500] for text in inputs.listed]
+        if len(listed) > MAX_ASSUMED:
+            self._session.log(f"changed inputs: {'; '.join(listed)}")
+            listed[MAX_ASSUMED:] = [
+                f"{len(listed) - MAX_ASSUMED} more files, which the replacement's log names"
+            ]
+        reasons = (
+            assumptions.unverified,
+            library_limits.why_restore_is_unverified(),
+            list_reasons(inputs.unverified, MAX_LISTED),
+        )
+        unverified = "; ".join(filter(None, reasons))
+        report_assumed(self._session, [*names, LIBRARY_STATE], unverified, changed_inputs=listed)
 
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""

@@ -113,6 +113,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "inexact": incident.get("inexact_reason"),
         "unverified": _unverified_reason(incident) or "",
         "assumed": _assumed_constant(incident),
+        "inputs": "; ".join(incident.get("changed_inputs", ())),
         "restarted": _restarted_in_place(incident),
         "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
         "steps lost": f"{_bound(incident)}{_steps_lost(incident)}",

@@ -110,12 +110,14 @@ class RecoveryAssumed(ResentEvent):
     """A replacement has restored a snapshot that assumed the variables in `constant` to be unchanged.
 
     `unverified` says why the recovery is therefore not known to be exact, or is empty.
+    `changed_inputs` describes the files that its warm-up has read afresh, or has taken from a newer checkpoint.
     """
 
     worker: int
     generation: int
     constant: tuple[str, ...] = ()
     unverified: str = ""
+    changed_inputs: tuple[str, ...] = ()
 
 
 @message("KeepPerRank")

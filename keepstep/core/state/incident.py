@@ -116,7 +116,8 @@ RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was pro
 WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
 MAX_UNVERIFIED_CHARS = 4000
-MAX_ASSUMED = 256  # variables in `assumed_constant`
+MAX_ASSUMED = 256  # variables in `assumed_constant`, and files in `changed_inputs`
+MORE_INPUTS = "and more files"
 # Once a list of an incident is longer, the ledger gets each further item as a note, instead of the whole incident.
 MAX_REPEATED_ITEMS = 32
 ITEM_NOTE = "incident_item"
@@ -165,6 +166,7 @@ class Incident:
     `unverified` says why a recovery in transparent mode is not known to be exact. The ledger then has
     `bit_exact: false`, and has the key `unverified` unless the recovery is known not to be exact.
     `assumed_constant` names the variables that a restored rank had not checked in full at its last commit point.
+    `changed_inputs` describes the changed files of the setup that do not make the recovery inexact.
     """
 
     number: int
@@ -195,6 +197,7 @@ class Incident:
     inexact_reason: str = ""
     unverified: str = ""
     assumed_constant: list[str] = field(default_factory=list)
+    changed_inputs: list[str] = field(default_factory=list)
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
     stashed_by: dict[str, str] = field(default_factory=dict)  # shard -> a stashing node; not in the ledger
     rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
@@ -268,12 +271,15 @@ class Incident:
 
     def record_assumptions(self, event: RecoveryAssumed, rank: int) -> bool:
         """Record what the snapshot of `rank` has taken on trust. Returns whether that has changed the incident."""
-        before = (self.assumed_constant, self.unverified)
+        before = (self.assumed_constant, self.changed_inputs, self.unverified)
         self.assumed_constant = list(dict.fromkeys((*self.assumed_constant, *event.constant)))[:MAX_ASSUMED]
+        self.changed_inputs = list(dict.fromkeys((*self.changed_inputs, *event.changed_inputs)))
+        if len(self.changed_inputs) > MAX_ASSUMED:
+            self.changed_inputs[MAX_ASSUMED:] = [MORE_INPUTS]
         if event.unverified not in self.unverified and len(self.unverified) < MAX_UNVERIFIED_CHARS:
             reasons = filter(None, (f"rank {rank}: {event.unverified}", self.unverified))
             self.unverified = "; ".join(reasons)[:MAX_UNVERIFIED_CHARS]
-        return (self.assumed_constant, self.unverified) != before
+        return (self.assumed_constant, self.changed_inputs, self.unverified) != before
 
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""
@@ -378,6 +384,7 @@ class Incident:
             "bit_exact": self.bit_exact and not self.unverified,
             **({"unverified": self.unverified} if self.unverified and self.bit_exact else {}),
             **({"assumed_constant": list(self.assumed_constant)} if self.assumed_constant else {}),
+            **({"changed_inputs": list(self.changed_inputs)} if self.changed_inputs else {}),
             **({"restarted_in_place": list(self.restarted_in_place)} if self.restarted_in_place else {}),
             **({"rebuilt_from_mirrors": mirrors} if mirrors else {}),
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
@@ -426,6 +433,7 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         bit_exact=bool(body["bit_exact"]) or "unverified" in body,
         unverified=str(body.get("unverified", "")),
         assumed_constant=[str(name) for name in body.get("assumed_constant", ())],
+        changed_inputs=[str(text) for text in body.get("changed_inputs", ())],
         restarted_in_place=[int(rank) for rank in body.get("restarted_in_place", ())],
         rebuilt_from_mirrors={
             int(rank): str(node) for rank, node in body.get("rebuilt_from_mirrors", {}).items()

@@ -10,10 +10,10 @@ import contextlib
 import dataclasses
 import itertools
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path, PurePath
 
+from keepstep.inputs.cache_paths import is_cache
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.journal.written_inputs import mark_of
 from keepstep.transparent.process.launch import Invocation
@@ -22,9 +22,6 @@ from keepstep.worker.process import input_recorder, setup_inputs
 from keepstep.worker.process.setup_inputs import GENERATED, SetupInputs
 
 _MAX_ENTRIES = 2000  # of each directory that is searched for new configuration files
-_CACHED = re.compile(
-    r"/(\.?cache|\.triton|__pycache__|[^/]*_cache|cache-[^/]*|torchinductor_[^/]*)(/|$)|\.(py|so)$"
-)
 
 
 class InputComparison:
@@ -109,11 +106,14 @@ class InputComparison:
                 # The sandbox hides the marks from checks and listings, but they can be opened.
                 with contextlib.suppress(OSError), open(mark_of(checkpoints, recorded[path]), "rb"):
                     self._own_names.add(recorded[path])
-            elif not (setup_inputs.holds_settings(path) or _CACHED.search(path)) and not any(
-                map(PurePath(path).is_relative_to, named)
-            ):
+            elif self._may_be_saved_state(path) and not any(map(PurePath(path).is_relative_to, named)):
                 self._own_names.add(self._name(path))
         return sorted(self._own_names)
+
+    def _may_be_saved_state(self, path: str) -> bool:
+        return not (
+            setup_inputs.holds_settings(path) or is_cache(self._name(path)) or path.endswith((".py", ".so"))
+        )
 
     def requests(self) -> list[str]:
         """Return the changes, and the text of each changed configuration file. Call `own_files` first."""

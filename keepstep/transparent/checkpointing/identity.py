@@ -23,6 +23,7 @@ from keepstep.core.checkpoints.types import CHANGES_FLAG
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
+from keepstep.transparent.sandbox.inputs.locations import is_secret
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process import setup_inputs
 
@@ -113,9 +114,11 @@ class IdentityObserver:
 
     def _note_source(self, module: str, path: str) -> None:
         if (text := _imported_text(path)) is not None:
+            keeps_text = not is_secret(os.path.abspath(path), self._directory)
             path = os.path.realpath(path).removeprefix(self._root + os.sep)
             self._sources.setdefault(path, _digest(text))
-            self._texts.setdefault(module, [path, base64.b64encode(zlib.compress(text, 1)).decode()])
+            if keeps_text:
+                self._texts.setdefault(module, [path, base64.b64encode(zlib.compress(text, 1)).decode()])
 
     def identity(self, inputs: bytes = b"") -> ScriptIdentity:
         """Return the identity so far."""
@@ -123,7 +126,7 @@ class IdentityObserver:
 
     def encoded(self) -> bytes:
         """Return the argument of `decode_identity`. It stays the same object, which records share, until it changes."""
-        version = (len(self._texts), len(self._libraries), _uses_gpu())
+        version = (len(self._sources) + len(self._texts), len(self._libraries), _uses_gpu())
         if version != self._encoded_for:
             fields = {
                 "identity": asdict(self._observed()),
@@ -192,7 +195,7 @@ class IdentityObserver:
             path = os.path.join(self._root, name)
             difference = f"{path} is missing" if text is None else f"{path} has changed"
             if path not in edits:
-                why = "does not compile" if saved.texts else "the checkpoint does not hold its old text"
+                why = "does not compile" if name in listed else "the checkpoint does not hold its old text"
                 yield IdentityChange(f"{difference}, and {why}")
             elif not edits[path].is_cosmetic:
                 yield IdentityChange(difference, CODE)
@@ -264,7 +267,7 @@ def why_rounding_may_differ(saved: ScriptIdentity) -> str | None:
 
 def _imported_text(path: str) -> bytes | None:
     """Return the text of a module as this process runs it, which in a replacement may not be that of its file."""
-    text = process_inputs().supplied_texts.get(os.path.abspath(path))
+    text = process_inputs().imports.supplied_texts.get(os.path.abspath(path))
     return _read(path) if text is None else text
 
 

@@ -29,6 +29,7 @@ from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.journal.lost_output import why_saved_output_is_lost
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.sandbox.history import History
@@ -41,8 +42,10 @@ from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.process.setup_inputs import file_change
 from keepstep.worker.tensors import serialization
 
+_MAX_LISTED_FILES = 40
 _MAX_LISTED = 3
 _SETUP_FAILED = (
     "the changed script has raised {!r:.500} in its setup, where collectives have the saved run's results. "
@@ -96,6 +99,7 @@ class Resumption(StateSource):
         self._old_settings = contextlib.ExitStack()
         self._new_directories: list[str] = []
         self._removed_settings: list[str] = []
+        self._other_changed_files: list[str] = []
         self._rate_report: RateReport | None = None  # on rank 0, once changes have been applied
         self._check_identity()
         edits = observer.edits(stored.header.identity)
@@ -132,6 +136,7 @@ class Resumption(StateSource):
             self._new_directories = sandbox.keep_new_directories()
         resumed = process_inputs().end_resume(self.record.route.held_files)
         self._removed_settings = resumed.removed_settings
+        self._other_changed_files = resumed.other_changes
         self._inexact_reasons += resumed.data_changes[:_MAX_LISTED]
         leave_sandbox(self._session)
 
@@ -211,6 +216,11 @@ class Resumption(StateSource):
         changes += [
             f"the file {name} is no longer read, because it is gone" for name in self._removed_settings
         ]
+        # Only a guess tells these files from the configuration.
+        if others := [name for name in self._other_changed_files if file_change(name) not in changes]:
+            session.log(
+                f"files that differ from those of the saved setup: {list_reasons(others, _MAX_LISTED_FILES)}"
+            )
         applied, ignored = (changes, []) if session.checkpoints.applies_changes else ([], changes)
         if self._adaptation is not None:
             self._script.collectives.issuer.results.renaming = None

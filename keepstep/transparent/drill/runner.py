@@ -209,7 +209,8 @@ class DrillRunner(StateSource):
             self._finish("warmed_up", self._case.plan.reason or "")
         else:
             # A verdict about the steps is final, whereas the user can put an input back.
-            self._other_inputs = sandbox.input_differences(self._rank, self.record.route.held_files)
+            differences = sandbox.input_differences(self._rank, self.record.route.held_files)
+            self._other_inputs = list(differences.reported)
         sandbox.reveal()
 
     def load_tensors(self, optimizer: Optimizer) -> MirrorSource | None:

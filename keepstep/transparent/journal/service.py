@@ -126,7 +126,7 @@ class FileJournal:
     def _start(self, inputs: bytes) -> interception.Interceptor:
         interceptor = self._interceptor = interception.install()
         interceptor.forgive, self._host = self._forgive, host_identity()
-        interceptor.on_read = process_inputs().note_segment_read
+        interceptor.on_read = process_inputs().reads.note_segment_read
         interceptor.on_change = [self._on_write]
         if (control := self._session.checkpoints).enabled:
             written = WrittenInputs(inputs, launch.original().directory, control.directory)

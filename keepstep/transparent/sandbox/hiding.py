@@ -14,15 +14,17 @@ import re
 import stat
 from collections.abc import Callable
 
+from keepstep.inputs.cache_paths import is_cache
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.history import ANY_FILE, History, name_key, path_key
 from keepstep.transparent.sandbox.originals import posix
+from keepstep.worker.process.setup_inputs import is_in_secrets, recorded_name
 
 # Larger files from before the first commit point count as prepared data.
 SMALL_BYTES = 1 << 20
 MAX_PINNED_BYTES = 1 << 30
 _MAX_SURVEYED_ENTRIES = 200
-_NEVER_HIDDEN = re.compile(r"/(\.?cache|__pycache__|site-packages|[^/]*_cache|cache-[^/]*)(/|$)|\.(py|so)$")
+_CODE = re.compile(r"/site-packages(/|$)|\.(py|so)$")
 
 
 class Hiding:
@@ -79,7 +81,7 @@ class Hiding:
     def born_ns(self, path: str, found: os.stat_result) -> int | None:
         """Return when the job created the file, or None if it is older than the job or is never hidden."""
         started_ns = self.history.started_ns
-        if found.st_ctime_ns < started_ns or _NEVER_HIDDEN.search(path):
+        if found.st_ctime_ns < started_ns or self._is_never_hidden(path):
             return None
         born_ns = kernel.birth_time_ns(self._real(path)) or _oldest_change_ns(self._real(path))
         if born_ns < started_ns or path_key(path) in self.history.preceding:
@@ -87,6 +89,10 @@ class Hiding:
         if self.history.was_staged(born_ns, found.st_mtime_ns):
             return None
         return None if self._is_exempt(path) or paths.within(self.start_directory, path) else born_ns
+
+    def _is_never_hidden(self, path: str) -> bool:
+        name = recorded_name(path, self.start_directory)
+        return is_cache(name) or _CODE.search(f"/{name}") is not None
 
     def hides(self, path: str, found: os.stat_result, *, listed: bool = False) -> bool:
         """Whether an existence check, or with `listed` a listing, misses the file."""
@@ -156,7 +162,7 @@ class Hiding:
         pending, entries, size_bytes = collections.deque([self._real(folder)]), 0, 0
         while pending:
             for path, found in _first_entries(pending.popleft()):
-                if found.st_mtime_ns >= self.history.first_commit_ns and not _NEVER_HIDDEN.search(path):
+                if found.st_mtime_ns >= self.history.first_commit_ns and not self._is_never_hidden(path):
                     return True
                 if (entries := entries + 1) >= _MAX_SURVEYED_ENTRIES:
                     return False
@@ -217,7 +223,7 @@ class Hiding:
                 return False
             if not checkpoints.is_complete(path):
                 return True
-            if not pin or found.st_size > MAX_PINNED_BYTES:
+            if not pin or found.st_size > MAX_PINNED_BYTES or is_in_secrets(path, self.start_directory):
                 return False
             copy = f"{self._scratch}/{os.getpid()}-{found.st_mtime_ns}{path}"
             paths.make_directories(os.path.dirname(copy))

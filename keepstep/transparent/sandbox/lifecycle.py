@@ -14,16 +14,16 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay, paths
+from keepstep.transparent.sandbox import checkpoints, file_clock, kernel, native, overlay, paths
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
-from keepstep.transparent.sandbox.history import History, host_identity, process_start_ns
+from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.transparent.sandbox.inputs.supply import InputSupply
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
-from keepstep.transparent.sandbox.recorder import SetupRecorder
+from keepstep.transparent.sandbox.recorder import HistoryBuilder
 from keepstep.transparent.sandbox.view import FileObserver, View
 
 MECHANISMS = ("auto", "overlay", "redirect")
@@ -40,9 +40,7 @@ class _Sandbox:
             raise UsageError(f"KEEPSTEP_SANDBOX=overlay is not possible here: {obstacle}. Use auto.")
         self.view = View(places, None if obstacle else overlay.Overlay(places), history)
         self.history_loaded = False
-        inputs = process_inputs()
-        inputs.check.real = self.view.real
-        inputs.start_supplying(InputSupply(inputs.check, f"{places.data}/inputs"))
+        process_inputs().start_supplying(f"{places.data}/inputs")
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
@@ -92,9 +90,7 @@ class _Sandbox:
             callback()
         self._files.flush()
         kernel.libc.fflush(None)
-        inputs = process_inputs()
-        inputs.supply = None
-        inputs.check.real = lambda path: path
+        process_inputs().stop_supplying()
         handover = Handover(view)
         handover.keep(self._files.temporary_directories)
         if view.overlay is not None:  # before the patches go, which sends forked children to the real files
@@ -115,7 +111,7 @@ class _Sandbox:
 
 
 _current: _Sandbox | None = None
-_recorder: SetupRecorder | None = None
+_history_builder: HistoryBuilder | None = None
 
 
 def _log(message: str) -> None:
@@ -191,7 +187,7 @@ def fetch_history(rank: int = 0) -> bool:
 
     Rank 0 stands in for a rank that is not known yet, and for one whose own history has not reached an agent.
     """
-    inputs = process_inputs()
+    inputs = process_inputs().known
     if _current is not None:
         shared = inputs.fetch_shared()
         own = inputs.histories.fetch(rank) if rank else None
@@ -201,19 +197,13 @@ def fetch_history(rank: int = 0) -> bool:
     return inputs.shared is not None
 
 
-def input_differences(rank: int, held_files: bytes) -> list[str]:
+def input_differences(rank: int, held_files: bytes) -> InputDifferences:
     """End the supply of inputs, and name those that the warm-up has not got as its rank did.
 
     Args:
         held_files: That part of the record which is about to be restored.
     """
-    inputs = process_inputs()
-    if rank == 0:
-        inputs.shared = inputs.own
-    elif inputs.fetch_shared() is not None:
-        inputs.refresh_check()
-    inputs.supply = None
-    return inputs.differences(held_files)
+    return process_inputs().end_warm_up(rank, held_files)
 
 
 def observe(observer: FileObserver | None) -> None:
@@ -293,22 +283,22 @@ def leave() -> list[str]:
 
 def record_inputs() -> None:
     """In a rank that starts or resumes the job, record what the script reads. Call it before its first line."""
-    started_ns = process_start_ns() if _current is None else _current.view.hiding.history.started_ns
+    started_ns = file_clock.start_time_ns() if _current is None else _current.view.hiding.history.started_ns
     process_inputs().start_recording(started_ns)
 
 
 def record_start() -> None:
     """In a rank that starts the job, note which files precede it."""
-    global _recorder
-    if _current is None and _recorder is None:
-        _recorder = SetupRecorder()
+    global _history_builder
+    if _current is None and _history_builder is None:
+        _history_builder = HistoryBuilder()
 
 
 def stop_recording() -> None:
     """Remove the patches of `record_inputs` and `record_start`, in a rank that no spare will replace."""
     process_inputs().stop()
-    if _recorder is not None:
-        _recorder.finish()
+    if _history_builder is not None:
+        _history_builder.finish()
 
 
 def record_first_commit() -> bytes:
@@ -316,8 +306,8 @@ def record_first_commit() -> bytes:
 
     The first call ends the recording, and removes its patches.
     """
-    global _recorder
-    _recorder = _recorder or SetupRecorder()
-    history = _recorder.finish()
-    process_inputs().end_setup()
+    global _history_builder
+    _history_builder = _history_builder or HistoryBuilder()
+    history = _history_builder.finish()
+    process_inputs().reads.end_setup()
     return history.encode()

@@ -1,8 +1,7 @@
-"""Records a rank's `History`, from the import of torch to its first commit point."""
+"""Builds a rank's `History` from what the `SetupRecorder` sees, from the import of torch to its first commit point."""
 
 from __future__ import annotations
 
-import builtins
 import collections
 import contextlib
 import dataclasses
@@ -10,74 +9,48 @@ import itertools
 import os
 import stat
 import sys
-import time
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import kernel, native
+from keepstep.transparent.sandbox import file_clock, kernel, native
 from keepstep.transparent.sandbox.history import (
     ANY_FILE,
     History,
     host_identity,
     name_key,
     path_key,
-    process_start_ns,
 )
-from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.sandbox.view import WRITE_FLAGS
-from keepstep.worker.process import mode
+from keepstep.worker.process.setup_recorder import SetupListener, setup_recorder
 
 MAX_SCANNED_ENTRIES = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200  # of files that exist, and of those that do not
 _MAX_ENTRIES_PER_DIRECTORY = 200
-_CLOCK_REALTIME_COARSE = 5  # the clock of file timestamps
-_NOT_RECORDED = (os.path.dirname(os.__file__) + "/", "/proc/", "/sys/")
 
 
-class SetupRecorder:
-    """Watches which files the setup looks for, and which directories it creates."""
+class HistoryBuilder(SetupListener):
+    """Notes which files the setup looks for, and which directories it creates."""
 
     def __init__(self) -> None:
-        started_ns, self._directory, self._pid = process_start_ns(), os.getcwd(), os.getpid()
+        started_ns = file_clock.start_time_ns()
+        self._directory = os.getcwd()
         self._history = History(started_ns, None, _scan(started_ns), (), host_identity())
         self._history.publish()
         self._directories: dict[str, None] = {}
         self._found: dict[str, bool] = {}  # by absolute path
         self._written: set[str] = set()  # those of them that the setup has written since
         self._counts: collections.Counter[tuple[str, bool]] = collections.Counter()
-        patches = self._patches = Patches()
-        patches.function(os, "mkdir", self._mkdir)
-        for name in ("stat", "lstat"):
-            patches.function(os, name, self._look)
-        patches.function(os, "access", self._access)
-        patches.function(os, "open", self._os_open)
-        patches.function(builtins, "open", self._open)
-        for name in ("rename", "replace"):
-            patches.function(os, name, self._rename)
-        patches.spread()
-        native.install(self._call_native, patches)
+        self._patches = Patches()
+        recorder = setup_recorder()
+        recorder.attach(self)
+        recorder.watch_os_functions(self._patches)
+        native.install(recorder.call_native, self._patches)
 
-    def _absolute(self, path: object) -> str | None:
-        """Return the name under which a path argument is recorded, if it is."""
-        if isinstance(path, os.PathLike):
-            path = os.fspath(path)
-        if not isinstance(path, str) or "-packages/" in path or path.startswith(_NOT_RECORDED):
-            return None
-        if os.getpid() != self._pid:
-            return None
-        if mode.chosen() == MODEL_AWARE:
-            self._patches.remove()
-            return None
-        try:
-            return os.path.abspath(path)
-        except OSError:  # the working directory is gone
-            return None
+    def stop(self) -> None:
+        super().stop()
+        self._patches.remove()
 
-    def _note(self, given: object, *, found: bool) -> None:
-        if (path := self._absolute(given)) is None or path in self._written:
+    def looked_up(self, path: str, *, found: bool) -> None:
+        if path in self._written:
             return
         if path in self._found:
             self._found[path] |= found  # another rank has created it
@@ -87,63 +60,18 @@ class SetupRecorder:
         if self._counts[group] <= MAX_LOOKUPS_PER_DIRECTORY:
             self._found[path] = found
 
-    def _note_write(self, given: object) -> None:
-        if (path := self._absolute(given)) is not None and path in self._found:
+    def created(self, path: str) -> None:
+        if path in self._found:
             self._written.add(path)
 
-    def _look(self, original: Any, /, path: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("dir_fd") is not None:
-            return original(path, *args, **kwargs)
-        try:
-            result = original(path, *args, **kwargs)
-        except FileNotFoundError:
-            self._note(path, found=False)
-            raise
-        self._note(path, found=True)
-        return result
-
-    def _access(self, original: Any, /, path: Any, *args: Any, **kwargs: Any) -> Any:
-        result = original(path, *args, **kwargs)
-        if kwargs.get("dir_fd") is None:
-            self._note(path, found=result or posix.access(path, os.F_OK))
-        return result
-
-    def _os_open(self, original: Any, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("dir_fd") is None:
-            process_inputs().note_open(path, writes=bool(flags & WRITE_FLAGS))
-        if not flags & os.O_CREAT:
-            return self._look(original, path, flags, *args, **kwargs)
-        self._note_write(path)
-        return original(path, flags, *args, **kwargs)
-
-    def _open(self, original: Any, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
-        if isinstance(mode, str) and "r" in mode:
-            return self._look(original, file, mode, *args, **kwargs)
-        self._note_write(file)
-        return original(file, mode, *args, **kwargs)
-
-    def _rename(self, original: Any, /, src: Any, dst: Any, **options: Any) -> None:
-        original(src, dst, **options)
-        self._note_write(dst)
-
-    def _call_native(self, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
-        process_inputs().note_open(path, writes=bool(flags & WRITE_FLAGS))
-        if flags & WRITE_FLAGS:
-            self._note_write(path)
-        else:
-            self._note(path, found=posix.access(path, os.F_OK))
-        return original(None)
-
-    def _mkdir(self, original: Any, /, path: Any, *args: Any, **kwargs: Any) -> None:
-        if kwargs.get("dir_fd") is None and (folder := self._absolute(path)) is not None:
-            self._directories[folder] = None
-        original(path, *args, **kwargs)
+    def made_directory(self, path: str) -> None:
+        self._directories[path] = None
 
     def finish(self) -> History:
         """Stop recording, and return the complete history. Later calls return the same."""
         if self._history.first_commit_ns is not None:
             return self._history
-        self._patches.remove()
+        self.stop()
         lookups = dict(self._found)
         crowded = {group for group, count in self._counts.items() if count > MAX_LOOKUPS_PER_DIRECTORY}
         for folder, found in crowded:
@@ -152,7 +80,7 @@ class SetupRecorder:
         keys = {name_key(path, self._directory): found for path, found in lookups.items()}
         self._history = dataclasses.replace(
             self._history,
-            first_commit_ns=file_time_ns(),
+            first_commit_ns=file_clock.dividing_time_ns(self._directories),
             directories=tuple(filter(os.path.isdir, self._directories)),
             written=tuple(_open_for_writing()),
             found=frozenset(key for key, found in keys.items() if found),
@@ -161,11 +89,6 @@ class SetupRecorder:
         self._history.publish()
         self._found, self._written, self._counts = {}, set(), collections.Counter()
         return self._history
-
-
-def file_time_ns() -> int:
-    """Return the timestamp that a file would get now."""
-    return time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
 
 
 def _open_for_writing() -> Iterator[str]:

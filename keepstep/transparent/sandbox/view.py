@@ -41,7 +41,7 @@ class View:
     def __init__(self, places: Places, overlay: Overlay | None, history: History) -> None:
         self.places, self.overlay = places, overlay
         self.shadow = Shadow(f"{places.data}/files")
-        installed = [folder for folder in sys.path if folder.endswith("-packages")]
+        installed = [folder for folder in sys.path if folder.endswith(("/site-packages", "/dist-packages"))]
         folders = (os.path.dirname(os.__file__), *installed)
         self._libraries = {f"{folder}/": self.shadow.root + os.path.realpath(folder) for folder in folders}
         #: The directories that lead to the installed modules.
@@ -139,7 +139,7 @@ class View:
         if supply is not None:
             if (location := supply.stand_in(name, opens=flags is not None)) is not None:
                 if flags is not None:
-                    inputs.note_stand_in(name)
+                    inputs.reads.note_stand_in(name)
                 return ShadowEntry(entry.path, location, masked=True)
             if supply.precedes_job(name):
                 self.hiding.uncover(entry.path)
@@ -147,7 +147,7 @@ class View:
         if found is not None and self.hiding.was_found(name, entry.path, found) is False:
             self._hide(entry)
         if supply is not None and flags is not None:
-            inputs.note_open(name, writes=False)
+            inputs.reads.note_read(name, is_later=not supply.is_in_setup)
         return entry
 
     def input_names(self, given: str, folder: ShadowEntry) -> list[str]:

@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.process import cpython
 from keepstep.transparent.process.cpython import EMPTY
+from keepstep.transparent.sandbox.inputs.locations import is_secret
+from keepstep.transparent.sandbox.inputs.service import process_inputs
 
 _T = TypeVar("_T")
 
@@ -31,9 +33,14 @@ loaded_files: set[str] = set()
 
 @functools.cache
 def is_user_file(path: str) -> bool:
-    """Return whether `path` is a source file outside the standard library and the installed packages."""
+    """Return whether `path` is a source file outside the standard library and the installed packages.
+
+    A module under `secrets` counts as a library, so that snapshots hold only those of its globals that change.
+    """
     # In this order, since resolving the path of every library's module is slow in a sandbox or on a file server.
-    return origin_of(path) is CodeOrigin.SCRIPT and os.path.realpath(path).endswith(".py")
+    if origin_of(path) is not CodeOrigin.SCRIPT or not os.path.realpath(path).endswith(".py"):
+        return False
+    return not is_secret(os.path.abspath(path), process_inputs().known.check.directory)
 
 
 def per_class(function: Callable[[Any], _T]) -> Callable[[Any], _T]:

@@ -23,6 +23,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
+from keepstep.transparent.sandbox.inputs.differences import why_outdated
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import SpareInputs
 from keepstep.transparent.sandbox.network import guard
@@ -89,7 +90,7 @@ class _Spare:
         self._exit_if_outdated()
         rank = self._waiter.wait(self._while_idle)
         self._exit_if_damaged()
-        if process_inputs().shared is None:
+        if process_inputs().known.shared is None:
             self._exit_if_outdated()
         guard.lift()
         if self._waiter.migrating:
@@ -114,9 +115,9 @@ class _Spare:
                 inputs, worker=worker, world_size=welcome.world_size, send=self._waiter.send
             )
         if self._input_watch.is_due():
-            if inputs.shared is None or self._input_watch.has_differences:
+            if inputs.known.shared is None or self._input_watch.has_differences:
                 self._exit_if_outdated()
-            if inputs.shared is not None:
+            if inputs.known.shared is not None:
                 self._input_watch.run()
 
     def _exit_if_damaged(self) -> None:
@@ -128,7 +129,7 @@ class _Spare:
     def _exit_if_outdated(self) -> None:
         """A spare that starts during the ranks' setup has no record yet, and reads the files as they are."""
         sandbox.fetch_history()
-        if reason := process_inputs().why_outdated(was_supplied=self._was_supplied):
+        if reason := why_outdated(process_inputs().known, was_supplied=self._was_supplied):
             print(f"keepstep: this spare exits, because {reason}", file=sys.stderr, flush=True)
             self._drills.close()
             os._exit(EXIT_OUTDATED)

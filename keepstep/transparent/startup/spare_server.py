@@ -60,7 +60,7 @@ class _SharedImports:
 
     def check_child(self, environment: Mapping[str, str]) -> None:
         """Raise NotForkableError unless a new interpreter with this environment would make the same imports now."""
-        from keepstep.transparent.sandbox.inputs.service import edited_module
+        from keepstep.transparent.sandbox.inputs.differences import edited_module
 
         # The child runs the ranks' version, whose first lines may differ from those that this server has read.
         if name := edited_module(before_ns=self._started_ns):

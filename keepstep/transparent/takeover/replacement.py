@@ -23,6 +23,7 @@ from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError, list_reasons
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.inputs.differences import after_warm_up
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.takeover.migration import TransparentMigrationTarget
@@ -72,7 +73,8 @@ class Replacement(StateSource):
     def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
         session = self._session
-        if other_inputs := list_reasons(process_inputs().check.differences(), MAX_LISTED):
+        differences = after_warm_up(process_inputs().known)
+        if other_inputs := list_reasons([*differences.reported, *differences.listed], MAX_LISTED):
             reason = f"{reason[:1500]}; {other_inputs}"
         session.link.deliver(
             RestoreFailed(worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry)
@@ -101,13 +103,13 @@ class Replacement(StateSource):
         route = self.record.route
         if route.files != self._loaded_history:  # a migration's source has gone on importing
             sandbox.load_history(route.files)
-        if other_inputs := sandbox.input_differences(self._rank, route.held_files):
+        if other_inputs := sandbox.input_differences(self._rank, route.held_files).reported:
             self.mark_inexact(list_reasons(other_inputs, MAX_LISTED))
         journal = SegmentJournal.decode(self.record.journal)
         if lost_output := why_output_is_lost(self.record.outputs, journal):
             self.mark_inexact(lost_output)
         leave_sandbox(self._session)
-        process_inputs().continue_recording(History.decode(route.files).started_ns)
+        process_inputs().reads.continue_record(History.decode(route.files).started_ns)
         # This precedes the restore, in which an external resource may look at what its database holds.
         undo_changes(journal, self.mark_inexact)
 

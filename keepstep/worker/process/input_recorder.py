@@ -1,12 +1,10 @@
 """Record the `SetupInputs` of a script, from its first line until its training starts. Must not import torch.
 
-`open` and `os.environ` are patched meanwhile, and only in a job that saves checkpoints. An audit hook would see more
-files, but could never be removed.
+That happens only in a job that saves checkpoints. `setup_recorder` reports the files, and `os.environ` is patched here.
 """
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import os
 import re
@@ -16,25 +14,25 @@ from collections.abc import Iterator, Sequence
 from types import FrameType, ModuleType
 from typing import Any
 
-from keepstep.core.state.launch import RECORD_INPUTS_VARIABLE
+from keepstep.core.state.launch import MODEL_AWARE, RECORD_INPUTS_VARIABLE
+from keepstep.inputs.cache_paths import is_cache
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import PLACEMENT_NAME
 from keepstep.inputs.secret_values import conceal
 from keepstep.patching.patches import Patches
-from keepstep.worker.process import setup_inputs
+from keepstep.worker.process import mode, setup_inputs
 from keepstep.worker.process.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
+from keepstep.worker.process.setup_recorder import SetupListener, setup_recorder
 
 MAX_FILES = 1000
 _MAX_LISTED_NAMES = 100_000
 
-_FOREIGN_FILE = re.compile(
-    r"^/(proc|sys|dev)/|/((site|dist)-packages|\.?cache|[^/]*_cache|torchinductor_[^/]*)/"
-)
+_FOREIGN_FILE = re.compile(r"^/dev/|/(site|dist)-packages/")
 _SYSTEM_FILE = re.compile(r"^/(etc|usr|var|run)/|/\.[^/]+/")
 # These read on behalf of their caller.
 _INTERMEDIARIES = re.compile(
     r"os|posixpath|_?collections.abc|pathlib.*|codecs"
-    r"|keepstep\..*\.(patches|input_recorder|rank_environment|sandbox\.recorder|inputs\.service)"
+    r"|keepstep\..*\.(patches|input_recorder|setup_recorder|rank_environment)"
 )
 _SETTINGS_LIBRARIES = frozenset(
     """click configargparse decouple dotenv draccus dynaconf environs gin hydra jsonargparse omegaconf pydantic_settings
@@ -45,8 +43,14 @@ _PARSERS = frozenset(
 )
 
 
-class InputRecorder:
-    """Watches the reads of all threads between `start` and `finish`. Child processes are not watched."""
+class InputRecorder(SetupListener):
+    """Watches the reads of all threads between `start` and `finish`. Child processes are not watched.
+
+    Which files are configuration is a guess, so a resume must name changes of the others too. Transparent mode finds
+    those in its `InputRecord`. Model-aware mode has none, and gets the script's other small files from here.
+    """
+
+    serves_model_aware_mode = True
 
     def __init__(self, arguments: Sequence[str], package: str = "") -> None:
         self._arguments, self._package = list(arguments), package
@@ -58,26 +62,28 @@ class InputRecorder:
             for path, digest in setup_inputs.named_configuration(arguments, self._directory).items()
             if path.endswith(".py") or setup_inputs.holds_settings(path)
         }
+        self._other_files: dict[str, str] = {}
         self._variables: dict[str, None] = {}
         self._listed: dict[int, str] = {}  # by id, the names that iterating over the environment has created
-        self._file_patches, self._variable_patches = Patches(), Patches()
+        self._compiler_patches = Patches()
+        self._variable_patches = Patches()
         self._is_watching = self._is_complete = False
 
     def start(self) -> None:
         """Install the patches."""
         self._is_watching = self._is_complete = True
-        self._file_patches.function(builtins, "open", self._open)
-        self._file_patches.spread()
+        setup_recorder().attach(self)
         self._variable_patches.method(os._Environ, "__getitem__", self._read_variable)
         self._variable_patches.method(os._Environ, "__iter__", self._list_variables)
-        self._file_patches.on_import({"torch._dynamo.output_graph": self._watch_compiler})
+        self._compiler_patches.on_import({"torch._dynamo.output_graph": self._watch_compiler})
 
     def stop(self) -> None:
         """Remove the patches. Later calls do nothing."""
         if not self._is_watching:
             return
         self._is_watching = False
-        self._file_patches.remove()
+        super().stop()
+        self._compiler_patches.remove()
         self._variable_patches.remove()
         self._listed.clear()
 
@@ -90,10 +96,17 @@ class InputRecorder:
         }
         return SetupInputs(
             arguments=setup_inputs.conceal_arguments(self._arguments),
-            files=dict(self._files),
+            files=self._files | self._model_aware_files(),
             variables={name: value and conceal(name, value) for name, value in values.items()},
             is_complete=self._is_complete,
         )
+
+    def _model_aware_files(self) -> dict[str, str]:
+        if mode.chosen() != MODEL_AWARE:
+            return {}
+        if len(self._other_files) > MAX_FILES:
+            self._report_limit(self._other_files.popitem()[0])
+        return {name: digest for name, digest in self._other_files.items() if name not in self._files}
 
     def _reader(self) -> tuple[FrameType, str, bool]:
         """Return the frame that reads, its top-level package, and whether it is the user's code."""
@@ -112,7 +125,7 @@ class InputRecorder:
 
     def _watch_compiler(self, module: ModuleType) -> None:
         if (graph := getattr(module, "OutputGraph", None)) is not None:
-            self._file_patches.method(graph, "__init__", self._before_compiling)
+            self._compiler_patches.method(graph, "__init__", self._before_compiling)
 
     def _before_compiling(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
         """torch.compile traces reads of `os.environ`, and the patches would break its graph."""
@@ -148,22 +161,34 @@ class InputRecorder:
     def _name(self, path: str) -> str:
         return setup_inputs.recorded_name(path, self._directory)
 
-    def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
-        opened = original(file, *args, **kwargs)
-        # A descriptor, or a file that cannot be read.
-        with contextlib.suppress(OSError, TypeError, ValueError):
-            name = self._name(os.path.abspath(os.fsdecode(file)))
-            if opened.writable():
-                if name in self._files:
-                    self._files[name] = GENERATED
-            elif name not in self._files and self._is_configuration(name):
-                self._note_file(name, opened.fileno())
-        return opened
+    def opened(self, path: str, *, writes: bool, descriptor: int | None = None) -> None:
+        if descriptor is None:
+            return
+        name = self._name(path)
+        if writes:
+            for files in (self._files, self._other_files):
+                if name in files:
+                    files[name] = GENERATED
+        elif name not in self._files:
+            with contextlib.suppress(OSError):  # the script cannot read it either
+                self._note_read(name, descriptor)
 
-    def _is_configuration(self, name: str) -> bool:
+    def _note_read(self, name: str, descriptor: int) -> None:
         frame, package, is_users = self._reader()
+        if self._is_configuration(name, frame, package, is_users=is_users):
+            if len(self._files) >= MAX_FILES * (2 if setup_inputs.holds_settings(name) else 1):
+                self._report_limit(name)
+            elif (digest := self._digest(descriptor)) is not None:
+                self._files[name] = digest
+        # Model-aware mode lets code change freely.
+        elif is_users and not name.endswith(".py") and len(self._other_files) <= MAX_FILES:
+            is_secret = setup_inputs.is_in_secrets(name, self._directory)
+            if (digest := self._digest(descriptor, reads=not is_secret)) is not None:
+                self._other_files.setdefault(name, digest)
+
+    def _is_configuration(self, name: str, frame: FrameType, package: str, *, is_users: bool) -> bool:
         path = name if os.path.isabs(name) else f"./{name}"
-        if package == "keepstep" or _FOREIGN_FILE.search(path):
+        if package == "keepstep" or _FOREIGN_FILE.search(path) or is_cache(os.path.dirname(name)):
             return False
         if name.endswith(".py"):  # many scripts log their own source
             return (
@@ -175,17 +200,20 @@ class InputRecorder:
             return True
         return name.endswith(CONFIGURATION_SUFFIXES) and not _SYSTEM_FILE.search(path)
 
-    def _note_file(self, name: str, descriptor: int) -> None:
-        if (len(self._files) >= MAX_FILES and not setup_inputs.holds_settings(name)) or len(
-            self._files
-        ) >= 2 * MAX_FILES:
-            if self._is_complete:
-                text = f"the setup reads over {MAX_FILES} small files: a resume will not notice changes in {name} and others"
-                print(f"keepstep: {text}", file=sys.stderr, flush=True)
-            self._is_complete = False
-        elif (digest := setup_inputs.digest_of_file(descriptor)) is not None:
-            is_new = self._started_ns <= os.fstat(descriptor).st_mtime_ns <= time.time_ns()
-            self._files[name] = GENERATED if is_new else digest
+    def _digest(self, descriptor: int, *, reads: bool = True) -> str | None:
+        """Identify a small file by its contents, or else by its time, which gives no short password away."""
+        if (digest := setup_inputs.digest_of_file(descriptor)) is None:
+            return None
+        modified_ns = os.fstat(descriptor).st_mtime_ns
+        if self._started_ns <= modified_ns <= time.time_ns():
+            return GENERATED
+        return digest if reads else f"{modified_ns:032x}"
+
+    def _report_limit(self, name: str) -> None:
+        if self._is_complete:
+            text = f"the setup reads over {MAX_FILES} small files: a resume will not notice changes in {name} and others"
+            print(f"keepstep: {text}", file=sys.stderr, flush=True)
+        self._is_complete = False
 
 
 _recorder: InputRecorder | None = None

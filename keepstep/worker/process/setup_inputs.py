@@ -24,6 +24,7 @@ MAX_FILE_BYTES = 1 << 20  # a larger file is data
 GENERATED = ""  # in place of the digest of a file that the setup of some rank has written
 
 _SETTINGS_NAME = re.compile(r"conf|cfg|setting|param|override|option|args", re.I)
+_SECRETS_FOLDER = re.compile(r"(^|/)\.?secrets/", re.I)
 _OPTION = re.compile(r"--?[A-Za-z][\w.-]*")
 _ASSIGNMENT = re.compile(r"([\w.+~/-]{1,80})=(?!=*$)(.*)", re.S)
 
@@ -115,6 +116,11 @@ def holds_settings(path: str) -> bool:
     if path.endswith(".json"):
         return bool(_SETTINGS_NAME.search(os.path.basename(path)))
     return path.endswith((*CONFIGURATION_SUFFIXES, ".env"))
+
+
+def is_in_secrets(path: str, directory: str) -> bool:
+    """Return whether a file is under a `secrets` directory. One that holds the job's whole `directory` does not count."""
+    return _SECRETS_FOLDER.search(recorded_name(path, directory)) is not None
 
 
 def named_paths(arguments: Sequence[str]) -> list[str]:

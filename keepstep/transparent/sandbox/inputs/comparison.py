@@ -1,257 +1,198 @@
-"""Compares a rank's inputs with this node's files, and with what this process has read."""
+"""Gathers the facts about a rank's inputs on this node, for `decide_input`, and words its decisions."""
 
 from __future__ import annotations
 
 import contextlib
-import enum
 import os
 import platform
+import re
 import sys
-from collections.abc import Callable
+from typing import NamedTuple
 
-from keepstep.transparent.sandbox import kernel, paths
+from keepstep.core.worker.input_policy import (
+    FileChange,
+    InputDecision,
+    InputFacts,
+    InputGuesses,
+    InputOutcome,
+    decide_input,
+)
+from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.inputs import start_checkpoints
+from keepstep.transparent.sandbox.inputs.locations import FileOwner, has_tool_name, owner_of
 from keepstep.transparent.sandbox.inputs.record import (
+    KEYED,
     WHOLE,
     WITHOUT_SECRETS,
-    FileStamp,
     InputFile,
     InputKind,
     InputRecord,
-    digest_of,
+    is_code_or_settings,
     stamp_of,
 )
-from keepstep.transparent.sandbox.inputs.start_checkpoints import Rotation
+from keepstep.transparent.sandbox.inputs.versions import FileVersions
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.setup_inputs import holds_settings, recorded_name
 
-_INSTALLED = "-packages/"
-_MAX_OTHER_RESULTS = 10_000  # for held files, which come and go for as long as the job runs
+_INSTALLED = re.compile(r"(?P<root>(.*/)?(site|dist)-packages)/(?P<within>.*)")
 
 
-class InputState(enum.Enum):
-    """How a file compares with the version that the rank has read."""
+class InputFinding(NamedTuple):
+    """One input, with what is known about it now."""
 
-    SAME = enum.auto()
-    CHANGED = enum.auto()
-    MISSING = enum.auto()
+    name: str
+    file: InputFile
+    facts: InputFacts
+    guesses: InputGuesses = InputGuesses()
+
+    @property
+    def decision(self) -> InputDecision:
+        return decide_input(self.facts, self.guesses)
+
+    @property
+    def is_reported(self) -> bool:
+        return self.decision.outcome is InputOutcome.REPORT
+
+    @property
+    def is_listed(self) -> bool:
+        return self.decision.outcome in (InputOutcome.READ_AFRESH, InputOutcome.SUBSTITUTE)
+
+    def describe(self) -> str:
+        """Name the change. All the files of one library give the same text."""
+        if self.file.kind is InputKind.LIBRARY and (installed := _INSTALLED.fullmatch(self.name)):
+            library = installed["within"].partition("/")[0].partition(".")[0]
+            return f"the library {library} in {installed['root']} has changed"
+        reason = self.decision.reason
+        if self.is_reported and self.file.samples == WITHOUT_SECRETS:
+            reason = "is not stored because it holds a secret"
+        text = f"the file {self.name} {self.facts.change.value}"
+        return text if reason is None else f"{text}, and {reason}"
 
 
 class InputCheck:
-    """Answers for the files of `record`, by their names. A check costs one `stat`, unless the file is new to it.
-
-    Attributes:
-        real: Names a file outside the sandbox.
-        first_commit_ns: The job has saved its own checkpoints since then.
-        loaded: The stamp of each real file when this process first read it. None if it got a stand-in instead.
-    """
+    """Answers for the files of `record`, by their names. `directory` is the job's start directory."""
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.record = InputRecord()
-        self.real: Callable[[str], str] = lambda path: path
-        self.first_commit_ns = 0
-        self.loaded: dict[str, FileStamp | None] = {}
+        self.versions = FileVersions()
+        self.rotations = start_checkpoints.Rotations()
         # By the part of its path within site-packages, since a node may have a library in another place.
         self._loaded_libraries: dict[str, str] = {}
-        self._results: dict[str, tuple[InputFile, FileStamp, InputState]] = {}
-        self._read_equal: dict[str, str] = {}  # the digests that entries of `loaded` were found to have
-        self._checkpoints: list[str] = []
-        self._rotations: dict[str, Rotation] = {}
+        self._checkpoints: dict[str, InputFile] = {}
 
     def use(self, record: InputRecord) -> None:
         """Compare with `record` from now on. Nobody may change it."""
         self.record = record
-        self._checkpoints = [name for name, file in record.files.items() if file.kind is InputKind.CHECKPOINT]
+        self._checkpoints = {
+            name: file for name, file in record.files.items() if file.kind is InputKind.CHECKPOINT
+        }
+        self.rotations.read_files = list(map(self.path_of, self._checkpoints))
 
     def name_of(self, path: str) -> str:
         return recorded_name(path, self.directory)
 
     def path_of(self, name: str) -> str:
         """Return where this process has found a file, or would look for it."""
-        root, is_installed, within = name.rpartition(_INSTALLED)
         path = os.path.join(self.directory, name)
-        if not is_installed or name in self.loaded:
+        file = self.record.files.get(name)
+        if file is None or file.kind is not InputKind.LIBRARY or path in self.versions.loaded:
             return path
-        if within in self._loaded_libraries:
+        if (installed := _INSTALLED.fullmatch(path)) is None:
+            return path
+        if (within := installed["within"]) in self._loaded_libraries:
             return self._loaded_libraries[within]
-        if paths.status(os.path.join(self.directory, root + _INSTALLED)):
+        if paths.status(installed["root"]):
             return path
         return next(filter(stamp_of, (f"{folder}/{within}" for folder in sys.path)), path)
 
-    def note_loaded(self, path: str) -> None:
-        """Note that this process reads the real file at an absolute path."""
-        name = self.name_of(path)
-        if name not in self.loaded and (stamp := stamp_of(self.real(path))) is not None:
-            self.loaded[name] = stamp
-            if _INSTALLED in path:
-                self._loaded_libraries[path.rpartition(_INSTALLED)[2]] = path
-
-    # ---- this node's files ----------------------------------------------------------------------
-
-    def state_of(self, name: str, file: InputFile) -> InputState:
-        """Compare a file as it is now with `file`. An equal copy is the same, and so is data that has only grown."""
-        location = self.real(self.path_of(name))
-        if (stamp := stamp_of(location)) is None:
-            return InputState.MISSING
-        earlier_file, earlier_stamp, state = self._results.get(name, (None, None, InputState.SAME))
-        if earlier_file != file:
-            earlier_stamp = self.loaded.get(name)
-        elif earlier_stamp == stamp:
-            return state
-        try:
-            is_same = self._is_same(name, file, location, stamp, earlier_stamp)
-        except OSError:
-            return InputState.MISSING
-        state = InputState.SAME if is_same else InputState.CHANGED
-        if len(self._results) > len(self.record.files) + _MAX_OTHER_RESULTS:
-            self._results = {}
-        self._results[name] = (file, stamp, state)
-        return state
-
-    def _is_same(
-        self, name: str, file: InputFile, location: str, stamp: FileStamp, earlier: FileStamp | None
-    ) -> bool:
-        if stamp == file.stamp:
-            return True
-        # A write to the very file that the rank holds reaches the rank too.
-        is_same_inode = file.is_held and stamp.inode == file.stamp.inode
-        if is_same_inode and kernel.birth_time_ns(location, follow=True) == file.born_ns:
-            return True
-        grown_bytes = stamp.size_bytes - file.stamp.size_bytes
-        if grown_bytes and file.samples != WITHOUT_SECRETS:
-            may_grow = file.kind is InputKind.DATA and not (holds_settings(name) or self.is_stored(file))
-            if grown_bytes < 0 or not may_grow:
-                return False
-        # Samples are good evidence for a copy on another node, but not for a file that was seen to be rewritten.
-        is_rewritten = not grown_bytes and earlier is not None and earlier.modified_ns != stamp.modified_ns
-        if is_rewritten and file.samples > 0 and file.kind is not InputKind.LIBRARY:
-            return False
-        return digest_of(location, file.stamp.size_bytes, file.samples) == file.digest
+    def note_loaded(self, path: str, *, opens: bool = False) -> None:
+        """Note that this process reads the real file at a normalized, absolute path. See `stamp_of`."""
+        if path not in self.versions.loaded and (stamp := stamp_of(path, opens=opens)) is not None:
+            self.versions.loaded[path] = stamp
+            if installed := _INSTALLED.fullmatch(path):
+                self._loaded_libraries[installed["within"]] = path
 
     def is_stored(self, file: InputFile) -> bool:
         """Return whether a warm-up can get the rank's version. A held file must stay connected to the real one."""
         can_serve = file.samples == WHOLE and file.kind is not InputKind.LIBRARY and not file.is_held
         return can_serve and file.digest in self.record.contents
 
-    def has_lost_directory(self, name: str, file: InputFile) -> bool:
-        """Return whether a data file's whole directory is missing or empty, so that its stored copy is not enough.
+    def change_of(self, name: str, file: InputFile) -> FileChange:
+        """Compare a file as it is now with `file`."""
+        may_grow = file.kind is InputKind.DATA and not (is_code_or_settings(name) or self.is_stored(file))
+        return self.versions.change_of(self.path_of(name), file, may_grow=may_grow)
 
-        A script may copy its data to the node unless it finds an index, which must not appear without the data.
-        """
+    def for_next_read(self, name: str, file: InputFile) -> InputFinding:
+        """Examine a file as it is now."""
+        return self._finding(name, file, self.change_of(name, file), can_supply=self.is_stored(file))
+
+    def for_this_process(self, name: str, file: InputFile) -> InputFinding:
+        """Like `for_next_read`, but a version that this process has already read cannot be taken back."""
+        change = self.change_of(name, file)
+        if self.versions.has_read_other(self.path_of(name), file, change):
+            return self._finding(name, file, FileChange.CHANGED, can_supply=False)
+        return self._finding(name, file, change, can_supply=self.is_stored(file))
+
+    def _finding(self, name: str, file: InputFile, change: FileChange, *, can_supply: bool) -> InputFinding:
+        if change is FileChange.NONE:
+            return InputFinding(name, file, InputFacts(change))
         path = self.path_of(name)
-        if file.kind is not InputKind.DATA or holds_settings(name) or paths.status(self.real(path)):
-            return False
-        with contextlib.suppress(OSError), posix.scandir(self.real(os.path.dirname(path))) as entries:
-            return not any(entries)
-        return True
+        is_library = file.kind is InputKind.LIBRARY
+        owner = FileOwner.INSTALLATION if is_library else owner_of(path, self.directory)
+        has_lost_directory = False
+        if change is not FileChange.MISSING:
+            has_newer_checkpoint = self._is_saved_again(name, file)
+        elif file.is_held and file.kind is not InputKind.CHECKPOINT:
+            has_newer_checkpoint = False
+        elif (successor := self.rotations.successor_of(path)) is not None:
+            has_newer_checkpoint = stamp_of(successor) is not None
+        else:
+            has_newer_checkpoint = False
+            has_lost_directory = (
+                file.kind is InputKind.DATA and not holds_settings(name) and lacks_directory(path)
+            )
+        facts = InputFacts(
+            change=change,
+            can_supply=can_supply,
+            is_held=file.is_held,
+            is_large=file.stamp.is_large,
+            is_written_by_job=self.versions.is_written_by_job(file),
+            is_system_file=owner is FileOwner.SYSTEM,
+            is_in_library_cache=owner is FileOwner.LIBRARY_CACHE,
+            is_imported_by_children=file.kind is InputKind.MODULE and self.record.spawns,
+            has_lost_directory=has_lost_directory,
+        )
+        guesses = InputGuesses(
+            has_newer_checkpoint=has_newer_checkpoint,
+            decides_position=start_checkpoints.decides_position(name),
+            is_volatile=file.samples == KEYED or (has_tool_name(name) and not (facts.is_large or is_library)),
+            is_made_on_demand=file.is_generated,
+            is_read_once=file.kind is InputKind.CHECKPOINT
+            or (is_code_or_settings(name) and not facts.is_large),
+        )
+        return InputFinding(name, file, facts, guesses)
 
-    def is_saved_again(self, name: str, file: InputFile) -> bool:
-        """Return whether a changed file belongs to a checkpoint that was overwritten with a newer one."""
+    def _is_saved_again(self, name: str, file: InputFile) -> bool:
+        """Guess whether a changed file belongs to a checkpoint that was overwritten with a newer one."""
         if file.kind is not InputKind.DATA:
             return file.kind is InputKind.CHECKPOINT
         if file.is_held or not start_checkpoints.describes_checkpoint(name):
             return False
-        beside = (other for other in self._checkpoints if os.path.dirname(other) == os.path.dirname(name))
-        record = self.record
-        return any(self.state_of(other, record.files[other]) is InputState.CHANGED for other in beside)
-
-    def successor_of(self, path: str, *, is_checkpoint: bool = False) -> str | None:
-        """Return the counterpart of a missing path in the job's newer checkpoint, if its own was rotated away.
-
-        Args:
-            is_checkpoint: Take `path` for a checkpoint, although the rank has read no such file within it.
-        """
-        if not (self._checkpoints or is_checkpoint):
-            return None
-        for root in start_checkpoints.possible_roots(path, self.real):
-            needed = [found for found in map(self.path_of, self._checkpoints) if paths.within(found, root)]
-            is_gone = any(stamp_of(self.real(found)) is None for found in needed)
-            if not (is_gone or (is_checkpoint and paths.status(self.real(root)) is None)):
-                continue
-            rotation = self._rotations.get(root)
-            if rotation is None or not self._is_intact(rotation, path):
-                rotation = start_checkpoints.find_rotation(root, needed, self.first_commit_ns, self.real)
-            if rotation is not None:
-                self._rotations[root] = rotation
-                return rotation.translate(path, self.real)
-        return None
-
-    def _is_intact(self, rotation: Rotation, path: str) -> bool:
-        """The job goes on rotating during a drill or a migration."""
-        return paths.status(self.real(rotation.translate(path, self.real))) is not None
-
-    def why_unavailable(self, name: str, file: InputFile) -> str | None:
-        """Return why a warm-up on this node would get neither the rank's version of a file nor a stand-in."""
-        is_spawned = file.kind is InputKind.MODULE and self.record.spawns
-        if self.is_stored(file) and not is_spawned and not self.has_lost_directory(name, file):
-            return None
-        state = self.state_of(name, file)
-        if state is InputState.SAME or (state is InputState.CHANGED and self.is_saved_again(name, file)):
-            return None
-        if state is InputState.MISSING:
-            if file.is_generated:
-                return None
-            successor = None if file.is_held else self.successor_of(self.path_of(name))
-            if successor is not None and (self.is_stored(file) or stamp_of(self.real(successor))):
-                return None
-        text = describe(name, state)
-        if is_spawned:
-            return f"{text}, and the processes that the script spawns import it again"
-        return f"{text}, and is not stored because it holds a secret" if file.samples < 0 else text
-
-    # ---- what this process has read -------------------------------------------------------------
-
-    def has_read_other(self, name: str, file: InputFile) -> bool:
-        """Return whether this process has read a version of a file that is not known to equal the rank's."""
-        path = self.path_of(name)
-        stamp = self.loaded.get(self.name_of(path))
-        if stamp is None or stamp == file.stamp or self._read_equal.get(name) == file.digest:
-            return False
-        if self.is_saved_again(name, file):
-            return False
-        if self.state_of(name, file) is not InputState.SAME:
-            return True
-        now = stamp_of(self.real(path))
-        is_growing = now is not None and now.inode == stamp.inode and file.kind is InputKind.DATA
-        if now != stamp and not (is_growing and not self.is_stored(file)):
-            return True
-        self._read_equal[name] = file.digest
-        return False
-
-    def why_different(self, name: str, file: InputFile) -> str | None:
-        """Return how a file differs from the rank's, on this node or in this process."""
-        if reason := self.why_unavailable(name, file):
-            return reason
-        return describe(name, InputState.CHANGED) if self.has_read_other(name, file) else None
+        return any(
+            self.change_of(other, checkpoint) is FileChange.CHANGED
+            for other, checkpoint in self._checkpoints.items()
+            if os.path.dirname(other) == os.path.dirname(name)
+        )
 
     def why_other_python(self) -> str | None:
         """Return how the interpreter differs from the rank's."""
         own = platform.python_version()
         return None if self.record.python in ("", own) else f"Python was {self.record.python} and is {own}"
 
-    def differences(self) -> list[str]:
-        """Name all that differs, at the end of a warm-up."""
-        found = [self.why_other_python()]
-        for name, file in self.record.files.items():
-            if not self._is_settled(name, file):
-                found.append(self.why_different(name, file))
-            elif self.loaded[name] != file.stamp and self.has_read_other(name, file):
-                found.append(describe(name, InputState.CHANGED))
-        return list(dict.fromkeys(filter(None, found)))
 
-    def _is_settled(self, name: str, file: InputFile) -> bool:
-        """Return whether only the version that this process has read matters, and not the file as it is now."""
-        if name not in self.loaded or file.kind is InputKind.MODULE:
-            return False
-        # A library is loaded once. Data that is away, as in an outage, cannot be read again without an error.
-        return file.kind is InputKind.LIBRARY or self.state_of(name, file) is InputState.MISSING
-
-
-def describe(name: str, state: InputState) -> str:
-    """Name a difference. All the files of one library give the same text."""
-    root, is_installed, within = name.rpartition(_INSTALLED)
-    if is_installed:
-        library = within.partition("/")[0].partition(".")[0]
-        return f"the library {library} in {root}-packages has changed"
-    return f"the file {name} {'is missing' if state is InputState.MISSING else 'has changed'}"
+def lacks_directory(path: str) -> bool:
+    """Return whether the directory of a file is missing or empty."""
+    with contextlib.suppress(OSError), posix.scandir(os.path.dirname(path)) as entries:
+        return not any(entries)
+    return True

@@ -1,16 +1,18 @@
 """Recognizes credentials among small files. They expire and are secret, so they are read afresh and never stored.
 
 The patterns are narrower than those for environment variables: a training job is full of tokens and keys that are
-no secrets, and a file that is taken for a credential is not checked for changes.
+no secrets, and the edit of a file that is taken for a credential is only listed, not undone.
 """
 
 from __future__ import annotations
 
+import functools
+import os
 import re
 
 from keepstep.worker.process.setup_inputs import holds_settings
 
-_MAX_CREDENTIAL_BYTES = 16 << 10
+MAX_CREDENTIAL_BYTES = 16 << 10
 _CREDENTIAL_PATH = re.compile(
     r"""/\.?(secrets?|credentials|ssh|aws|kube|gnupg)/
     | /[^/]*(secret|credential|passw|api[-_]?key|access[-_]?key|service[-_]?account|kubeconfig|cookie)[^/]*$
@@ -40,9 +42,22 @@ def is_credential(name: str, data: bytes) -> bool:
     """Return whether a small file is a credential as a whole, unlike a configuration with a secret in it."""
     if _CREDENTIAL_PATH.search(f"/{name}"):
         return True
-    if len(data) > _MAX_CREDENTIAL_BYTES or holds_settings(name):
+    return not holds_settings(name) and has_credential_form(data)
+
+
+def has_credential_form(data: bytes) -> bool:
+    """Judge a file by its contents alone."""
+    if len(data) > MAX_CREDENTIAL_BYTES:
         return False
+    if data.startswith(b"-----BEGIN CERTIFICATE-----"):
+        return True
     return _RANDOM_WORD.fullmatch(data.strip()) is not None or without_secrets(data) != data
+
+
+@functools.cache
+def digest_key() -> bytes:
+    """Return a key that all of the job's processes have, and that no checkpoint holds."""
+    return b"credentials/" + os.environb.get(b"KEEPSTEP_TOKEN", b"")
 
 
 def without_secrets(data: bytes) -> bytes:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import dataclasses
 import enum
 import hashlib
+import hmac
 import json
 import os
 import stat
@@ -16,12 +18,14 @@ from typing import NamedTuple
 
 from keepstep.transparent.sandbox.inputs import credentials
 from keepstep.transparent.sandbox.originals import files, posix
+from keepstep.worker.process.setup_inputs import holds_settings
 
 MAX_STORED_FILE_BYTES = 1 << 20
 SAMPLE_BYTES = 4 << 10
 # In place of a number of samples:
 WHOLE = 0
 WITHOUT_SECRETS = -1
+KEYED = -2  # a credential. Without the job's token, nobody can test a guess against its digest.
 
 
 class InputKind(enum.StrEnum):
@@ -40,13 +44,21 @@ class FileStamp(NamedTuple):
     modified_ns: int
     inode: int
 
+    @property
+    def is_large(self) -> bool:
+        return self.size_bytes > MAX_STORED_FILE_BYTES
+
+    def has_size_and_time_of(self, other: FileStamp) -> bool:
+        """Compare without the inode, whose number some clients of shared storage make up anew."""
+        return self.size_bytes == other.size_bytes and self.modified_ns == other.modified_ns
+
 
 class InputFile(NamedTuple):
     """The version of a file that a rank has read. Checkpoints store the fields by position.
 
     Attributes:
         digest: The result of `digest_of`. Empty if the file had changed before it could be examined.
-        samples: How many blocks the digest covers, or WHOLE or WITHOUT_SECRETS.
+        samples: How many blocks the digest covers, or WHOLE, WITHOUT_SECRETS or KEYED.
         is_generated: The job or a cache has made it, so a warm-up is expected to make it again if it is missing.
         is_later: It was first read in the step segment of a waypoint.
         is_held: The rank had it open or mapped at a commit point.
@@ -133,10 +145,21 @@ def unpack(text: str) -> bytes:
     return zlib.decompress(base64.b64decode(text))
 
 
-def stamp_of(location: str) -> FileStamp | None:
-    """Return the stamp of a regular file, or None if there is none."""
+def is_code_or_settings(name: str) -> bool:
+    return name.endswith(".py") or holds_settings(name)
+
+
+def stamp_of(location: str, *, opens: bool = False) -> FileStamp | None:
+    """Return the stamp of a regular file, or None if there is none.
+
+    Args:
+        opens: Open it first. NFS caches attributes for up to a minute, but asks the server when a file is opened.
+    """
     try:
         found = posix.stat(location)
+        if opens and stat.S_ISREG(found.st_mode):
+            with contextlib.suppress(PermissionError), files.open(location, "rb", buffering=0) as file:
+                found = os.fstat(file.fileno())
     except (OSError, ValueError):
         return None
     if not stat.S_ISREG(found.st_mode):
@@ -148,11 +171,17 @@ def digest_of_bytes(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:24]
 
 
+def keyed_digest(data: bytes) -> str:
+    return digest_of_bytes(hmac.digest(credentials.digest_key(), data, "sha256"))
+
+
 def digest_of(location: str, size_bytes: int, samples: int) -> str:
     """Return a digest of the first `size_bytes` of a file, or of evenly spaced blocks of them. Raises OSError."""
     with files.open(location, "rb") as file:
         if samples == WHOLE:
             return digest_of_bytes(file.read(size_bytes))
+        if samples == KEYED:
+            return keyed_digest(file.read(2 * MAX_STORED_FILE_BYTES))
         if samples == WITHOUT_SECRETS:  # a new secret may have another length
             return digest_of_bytes(credentials.without_secrets(file.read(2 * MAX_STORED_FILE_BYTES)))
         offsets = [(size_bytes - SAMPLE_BYTES) * number // (samples - 1) for number in range(samples)]

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 import platform
-import re
-import sys
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.inputs.cache_paths import is_cache
 from keepstep.transparent import notices
-from keepstep.transparent.sandbox import kernel, paths, places
+from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.inputs import credentials, start_checkpoints
+from keepstep.transparent.sandbox.inputs.locations import FileOwner, has_tool_name, is_secret, owner_of
 from keepstep.transparent.sandbox.inputs.record import (
+    KEYED,
     MAX_STORED_FILE_BYTES,
     WHOLE,
     WITHOUT_SECRETS,
@@ -22,47 +23,25 @@ from keepstep.transparent.sandbox.inputs.record import (
     InputRecord,
     digest_of,
     digest_of_bytes,
+    is_code_or_settings,
+    keyed_digest,
     pack,
     stamp_of,
 )
 from keepstep.transparent.sandbox.originals import files
-from keepstep.worker.process.setup_inputs import holds_settings, recorded_name
+from keepstep.worker.process.setup_inputs import recorded_name
 
 # Of packed contents. Data has a limit of its own, so that it cannot displace code. A record must fit into a message.
 MAX_CODE_BYTES = 6 << 20
 MAX_DATA_BYTES = 2 << 20
-MAX_FILES = 2000  # each of small data files, of large ones, and of code and configuration files
+MAX_FILES = (
+    2000  # each of small data files, of large ones, of code and configuration, and of system and cache files
+)
 # All ranks may examine the same large files on a file server, so each reads little of them.
 MAX_HASHED_BYTES = 64 << 20
 MAX_WELL_SAMPLED_FILES = 64
 _MANY_SAMPLES = 32
 _FEW_SAMPLES = 3
-
-# These belong to a machine, to Keepstep or to a compiler, and a replacement must use its own.
-_FOREIGN = re.compile(
-    r"^/(proc|sys|run|var/run|lib\w*|usr/(lib\w*|share|include|s?bin|local/cuda[^/]*))/"
-    r"|^/dev/(?!shm/)|^/dev/shm/(keepstep-|sem\.|torch_|nccl|psm_|pym-|cuda)|^/etc/(?!.*\.(ya?ml|json|toml)$)"
-    r"|/(__pycache__|\.git|torchinductor_[^/]*)/|/_remote_module_[^/]*$|\.lock$"
-)
-_CACHED = re.compile(r"/(\.?cache|[^/]*_cache|cache-[^/]*)(/|$)")
-
-
-def is_input(path: str, directory: str) -> bool:
-    """Return whether the file at an absolute path is the user's. `directory` is the job's start directory."""
-    if _FOREIGN.search(path) or "-packages/" in path or origin_of(path) is not CodeOrigin.SCRIPT:
-        return False
-    if _CACHED.search(f"/{recorded_name(path, directory)}") and path.endswith((".py", ".so")):
-        return False
-    hidden_in_home = os.path.expanduser("~/.")  # where tools keep their settings and credentials
-    if path.startswith(hidden_in_home) and not (_CACHED.search(path) or directory.startswith(hidden_in_home)):
-        return False
-    folders = [
-        *places.caches_of_job(directory),
-        *places.download_folders.copy() - {directory},
-        *(os.path.dirname(os.environ.get(name, "")) for name in ("KEEPSTEP_SOCKET", "KEEPSTEP_PAGE")),
-        *(f"{prefix}/{name}" for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "share", "ssl")),
-    ]
-    return paths.enclosing(os.path.realpath(path), filter(None, folders)) is None
 
 
 class InputRecording:
@@ -82,7 +61,8 @@ class InputRecording:
         self._directory = directory
         self._started_ns = started_ns
         self._written: set[str] = set()
-        self._file_counts = {"code or configuration": 0, "small data": 0, "large": 0}
+        self._file_counts: collections.Counter[str] = collections.Counter()
+        self._last_refused: tuple[str, str] | None = None  # a directory and a group
         self._code_room_bytes = MAX_CODE_BYTES
         self._data_room_bytes = MAX_DATA_BYTES
         self._held_versions: dict[tuple[str, FileStamp], InputFile | None] = {}
@@ -98,54 +78,68 @@ class InputRecording:
         if (file := self.record.files.get(name)) is not None and file.digest not in self.record.contents:
             self.record.files.pop(name, None)
 
-    def note_read(self, path: str, location: str, *, is_later: bool = False) -> None:
-        """Record the version of `path` that is at `location`, unless the rank has read an earlier one."""
+    def note_read(self, path: str, *, is_later: bool = False) -> None:
+        """Record the version of a file, unless the rank has read an earlier one."""
         name = recorded_name(path, self._directory)
         known = self.record.files.get(name)
         # A rank may poll a file while another one writes it, and then the last version counts.
         if name in self._written or (known is not None and (is_later or not known.is_generated)):
             return
-        if (stamp := stamp_of(location)) is None or (known is not None and known.stamp == stamp):
+        if (stamp := stamp_of(path)) is None or (known is not None and known.stamp == stamp):
             return
         # A later phase that reads what the job has written gets the job's files as they are.
         if is_later and stamp.modified_ns >= self._started_ns:
             return
-        is_code = name.endswith(".py") or holds_settings(name)
-        group = "code or configuration" if is_code else "small data"
-        if stamp.size_bytes > MAX_STORED_FILE_BYTES:
+        group = "code or configuration" if is_code_or_settings(name) else "small data"
+        if stamp.is_large:
             group = "large"
-        if self._file_counts[group] >= MAX_FILES:
+        # A setup may read a million files, so those beyond the limit must cost little.
+        if known is None and self._last_refused == (os.path.dirname(name), group):
+            return
+        owner = owner_of(path, self._directory)
+        if owner in (FileOwner.RUNTIME, FileOwner.INSTALLATION):
+            return
+        if known is None and not self._count_file(group if owner is FileOwner.USER else "system or cache"):
+            self._last_refused = (os.path.dirname(name), group)
+            return
+        with contextlib.suppress(OSError):  # the script cannot read it either
+            kind = _kind_of_file(name, path, stamp)
+            if stamp.size_bytes > MAX_STORED_FILE_BYTES:
+                file = self._examine(name, path, stamp, kind, reads_little=owner is not FileOwner.USER)
+            else:
+                stores = owner is FileOwner.USER and not has_tool_name(name)
+                file = self._examine_small(name, path, stamp, kind, stores=stores)
+            if owner is not FileOwner.USER:  # no job saves its checkpoints there
+                file = file._replace(kind=InputKind.DATA)
+            self.add(name, file._replace(is_later=is_later))
+
+    def _count_file(self, group: str) -> bool:
+        """Return whether the record has room for another file of a group."""
+        self._file_counts[group] += 1
+        if self._file_counts[group] == MAX_FILES + 1:
             notices.add(
                 f"the setup reads more than {MAX_FILES} {group} files, and a change in the others would not be "
                 "noticed. Keep them unchanged while the job runs"
             )
-        elif is_input(path, self._directory):
-            self._file_counts[group] += known is None
-            with contextlib.suppress(OSError):  # the script cannot read it either
-                self._add_read(name, location, stamp, is_code=is_code, is_later=is_later)
+        return self._file_counts[group] <= MAX_FILES
 
-    def _add_read(self, name: str, location: str, stamp: FileStamp, *, is_code: bool, is_later: bool) -> None:
-        kind = InputKind.MODULE if name.endswith(".py") else _kind_of_file(name, location, stamp)
-        if stamp.size_bytes > MAX_STORED_FILE_BYTES:
-            self.add(name, self._examine(name, location, stamp, kind)._replace(is_later=is_later))
-            return
+    def _examine_small(
+        self, name: str, location: str, stamp: FileStamp, kind: InputKind, *, stores: bool
+    ) -> InputFile:
+        """Identify a file in a way that gives no secret away, and store it if it has none. Raises OSError."""
         with files.open(location, "rb") as opened:
             data = opened.read(stamp.size_bytes)
-        if kind is InputKind.DATA and credentials.is_credential(name, data):
-            return
-        # A secret in a module is in every snapshot anyway, as one of its globals.
-        public = credentials.without_secrets(data) if kind is InputKind.DATA else data
-        file = InputFile(
-            stamp=stamp,
-            kind=kind,
-            digest=digest_of_bytes(public),
-            samples=WHOLE if public == data else WITHOUT_SECRETS,
-            is_generated=self._is_generated(name, stamp),
-            is_later=is_later,
-        )
-        if public == data and file.digest not in self.record.contents:
-            self._store(file.digest, data, is_code=is_code)
-        self.add(name, file)
+        is_generated = self._is_generated(name, stamp)
+        is_data = kind is InputKind.DATA
+        path = os.path.join(self._directory, name)
+        if is_secret(path, self._directory) or (is_data and credentials.is_credential(name, data)):
+            return InputFile(stamp, kind, keyed_digest(data), KEYED, is_generated)
+        # A secret in any other module is in every snapshot anyway, as one of its globals.
+        public = credentials.without_secrets(data) if is_data else data
+        digest = digest_of_bytes(public)
+        if stores and public == data and digest not in self.record.contents:
+            self._store(digest, data, is_code=is_code_or_settings(name))
+        return InputFile(stamp, kind, digest, WHOLE if public == data else WITHOUT_SECRETS, is_generated)
 
     def _store(self, digest: str, data: bytes, *, is_code: bool) -> None:
         """Keep the contents if there is room. Otherwise a change of the file is named, like that of a large one."""
@@ -175,14 +169,15 @@ class InputRecording:
         for name, file in shared.files.items():
             if file.kind is InputKind.CHECKPOINT and os.path.dirname(name) not in folders:
                 folders.add(os.path.dirname(name))
-                if stamp_of(os.path.join(self._directory, name)) == file.stamp:
+                stamp = stamp_of(os.path.join(self._directory, name))
+                if stamp is not None and stamp.has_size_and_time_of(file.stamp):
                     self.add(name, file)
 
     def note_library(self, path: str, loaded: FileStamp) -> None:
         """Record a file of code that the process has loaded when it had the stamp `loaded`."""
         name = recorded_name(path, self._directory)
         file = InputFile(loaded, InputKind.LIBRARY, "", WHOLE, self._is_generated(name, loaded))
-        if stamp_of(path) == loaded:
+        if (stamp := stamp_of(path)) is not None and stamp.has_size_and_time_of(loaded):
             with contextlib.suppress(OSError):
                 file = self._examine(name, path, loaded, InputKind.LIBRARY)
         self.add(name, file)
@@ -201,41 +196,48 @@ class InputRecording:
 
     def _examine_new_held(self, path: str, location: str, stamp: FileStamp) -> InputFile | None:
         name = recorded_name(path, self._directory)
-        # Scripts often leave a configuration open that they have read to its end.
-        if name.endswith(".py") or holds_settings(name):
-            return None
-        if not is_input(path, self._directory) or credentials.is_credential(name, b""):
+        if owner_of(path, self._directory) is FileOwner.RUNTIME:
             return None
         file = self.record.files.get(name)
         if file is None or file.stamp != stamp:
             try:
-                file = self._examine(name, location, stamp, _kind_of_file(name, location, stamp))
+                kind = _kind_of_file(name, location, stamp)
+                if stamp.size_bytes <= credentials.MAX_CREDENTIAL_BYTES:
+                    file = self._examine_small(name, location, stamp, kind, stores=False)
+                else:
+                    file = self._examine(name, location, stamp, kind)
             except OSError:
                 return None
         # Tensors that view a mapped checkpoint are compared in a restore. An open archive is read on demand.
-        if file.kind is InputKind.CHECKPOINT and not name.endswith((".npz", ".pkl", ".pickle")):
-            return None
-        return file._replace(
-            kind=InputKind.DATA, is_held=True, born_ns=kernel.birth_time_ns(location, follow=True)
-        )
+        if file.kind is not InputKind.CHECKPOINT or name.endswith((".npz", ".pkl", ".pickle")):
+            file = file._replace(kind=InputKind.DATA)
+        return file._replace(is_held=True, born_ns=kernel.birth_time_ns(location, follow=True))
 
     def note_held(self, held: dict[str, InputFile]) -> None:
         """Record the files that are open or mapped at the end of the setup, under all their names."""
         by_stamp = {file.stamp: file for file in held.values()}
         for name, file in self.record.files.copy().items():
-            if file.stamp in by_stamp:
-                self.add(name, by_stamp[file.stamp]._replace(is_generated=file.is_generated))
+            if (version := by_stamp.get(file.stamp)) is None:
+                continue
+            # A warm-up needs a stand-in for these. The page of held files has them for as long as they stay open.
+            if version.kind is InputKind.CHECKPOINT or (
+                is_code_or_settings(name) and not file.stamp.is_large
+            ):
+                continue
+            self.add(name, version._replace(is_generated=file.is_generated))
         recorded = {file.stamp for file in self.record.files.copy().values()}
         for name, file in held.items():
             if file.stamp not in recorded:  # native code has opened it, perhaps under another name
                 self.add(name, file._replace(is_generated=True))
 
-    def _examine(self, name: str, location: str, stamp: FileStamp, kind: InputKind) -> InputFile:
+    def _examine(
+        self, name: str, location: str, stamp: FileStamp, kind: InputKind, *, reads_little: bool = False
+    ) -> InputFile:
         """Identify a file without storing it. Raises OSError."""
         size_bytes = stamp.size_bytes
         if size_bytes <= MAX_STORED_FILE_BYTES:
             samples = WHOLE
-        elif kind is not InputKind.DATA:
+        elif kind is not InputKind.DATA or reads_little:
             samples = _MANY_SAMPLES if kind is InputKind.LIBRARY else _FEW_SAMPLES
         elif self._hashed_bytes + size_bytes <= MAX_HASHED_BYTES:
             self._hashed_bytes += size_bytes
@@ -247,9 +249,12 @@ class InputRecording:
         return InputFile(stamp, kind, digest, samples, self._is_generated(name, stamp))
 
     def _is_generated(self, name: str, stamp: FileStamp) -> bool:
-        return stamp.modified_ns >= self._started_ns or _CACHED.search(f"/{name}") is not None
+        # A package may well be called `kv_cache`.
+        return stamp.modified_ns >= self._started_ns or is_cache(name, of_tool=name.endswith(".py"))
 
 
 def _kind_of_file(name: str, location: str, stamp: FileStamp) -> InputKind:
-    is_checkpoint = start_checkpoints.is_checkpoint(name, location, stamp.size_bytes)
+    if name.endswith(".py"):
+        return InputKind.MODULE
+    is_checkpoint = start_checkpoints.holds_training_state(name, location, stamp.size_bytes)
     return InputKind.CHECKPOINT if is_checkpoint else InputKind.DATA

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from keepstep.transparent.sandbox import checkpoints, paths
@@ -36,8 +36,8 @@ def has_checkpoint_name(name: str) -> bool:
     return _CHECKPOINT_WORD.search("/".join(name.split("/")[-2:])) is not None
 
 
-def is_checkpoint(name: str, location: str, size_bytes: int) -> bool:
-    """Return whether a file holds saved training state, by its format and its name. Raises OSError."""
+def holds_training_state(name: str, location: str, size_bytes: int) -> bool:
+    """Guess whether a file holds saved training state, by its format and its name. Raises OSError."""
     if name.endswith(_ARCHIVE_SUFFIXES):
         return has_checkpoint_name(name) and not _VOCABULARY.search(os.path.basename(name))
     if not name.endswith(_TENSOR_SUFFIXES):
@@ -72,18 +72,54 @@ class Rotation(NamedTuple):
     old: str
     new: str
 
-    def translate(self, path: str, real: Callable[[str], str]) -> str:
+    def translate(self, path: str) -> str:
         """Return the counterpart of a path within `old`. Its own name may repeat the step."""
         rest = path.removeprefix(self.old)
-        if paths.status(real(self.new + rest)):
+        if paths.status(self.new + rest):
             return self.new + rest
         numbers = dict(zip(_numbers(self.old), _numbers(self.new), strict=True))
         return self.new + _NUMBER.sub(lambda match: numbers.get(match[0], match[0]), rest)
 
 
-def possible_roots(path: str, real: Callable[[str], str]) -> list[str]:
+class Rotations:
+    """Keeps to one successor for each checkpoint, because an index must match its shards.
+
+    Attributes:
+        read_files: The paths of the checkpoint files that the rank has read.
+        since_ns: The job has saved its own checkpoints since then.
+    """
+
+    def __init__(self) -> None:
+        self.read_files: list[str] = []
+        self.since_ns = 0
+        self._chosen: dict[str, Rotation] = {}
+
+    def successor_of(self, path: str, *, is_checkpoint: bool = False) -> str | None:
+        """Return the counterpart of a missing path in the job's newer checkpoint, if its own was rotated away.
+
+        Args:
+            is_checkpoint: Take `path` for a checkpoint, although the rank has read no such file within it.
+        """
+        if not (self.read_files or is_checkpoint):
+            return None
+        for root in _possible_roots(path):
+            needed = [found for found in self.read_files if paths.within(found, root)]
+            is_gone = any(stamp_of(found) is None for found in needed)
+            if not (is_gone or (is_checkpoint and paths.status(root) is None)):
+                continue
+            rotation = self._chosen.get(root)
+            # The job goes on rotating during a drill or a migration.
+            if rotation is None or paths.status(rotation.translate(path)) is None:
+                rotation = _find_rotation(root, needed, self.since_ns)
+            if rotation is not None:
+                self._chosen[root] = rotation
+                return rotation.translate(path)
+        return None
+
+
+def _possible_roots(path: str) -> list[str]:
     """Return the numbered files or directories whose rotation would explain that `path` is missing."""
-    while path != "/" and paths.status(real(os.path.dirname(path))) is None:
+    while path != "/" and paths.status(os.path.dirname(path)) is None:
         path = os.path.dirname(path)
     # A directory outlasts its files if each rank removes its own, and while it is being removed.
     folder = os.path.dirname(path)
@@ -91,13 +127,11 @@ def possible_roots(path: str, real: Callable[[str], str]) -> list[str]:
     return list(filter(checkpoints.is_numbered, roots))
 
 
-def find_rotation(
-    root: str, needed: Sequence[str], since_ns: int, real: Callable[[str], str]
-) -> Rotation | None:
+def _find_rotation(root: str, needed: Sequence[str], since_ns: int) -> Rotation | None:
     """Return a checkpoint that is named like `root` and was saved after `since_ns`, with all the `needed` files."""
     folder = os.path.dirname(root)
     try:
-        siblings = [os.path.join(folder, name) for name in posix.listdir(real(folder))]
+        siblings = [os.path.join(folder, name) for name in posix.listdir(folder)]
     except OSError:
         return None
     # Numbers that stay the same, such as a rank's, come first. Then the oldest, which leaves steps to train.
@@ -105,13 +139,13 @@ def find_rotation(
     for sibling in siblings:
         if sibling == root or _pattern(sibling) != _pattern(root):
             continue
-        found = paths.status(real(sibling))
+        found = paths.status(sibling)
         if found is not None and found.st_mtime_ns >= since_ns:
             pairs = zip(_numbers(root), _numbers(sibling), strict=True)
             order[sibling] = (sum(old != new for old, new in pairs), found.st_mtime_ns)
     for sibling in sorted(order, key=order.__getitem__):
         rotation = Rotation(old=root, new=sibling)
-        if all(_is_complete(real(rotation.translate(path, real))) for path in needed):
+        if all(_is_complete(rotation.translate(path)) for path in needed):
             return rotation
     return None
 

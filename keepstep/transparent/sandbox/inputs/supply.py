@@ -6,17 +6,19 @@ import collections
 import os
 import threading
 
+from keepstep.core.worker.input_policy import FileChange, InputOutcome
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import History, name_key
 from keepstep.transparent.sandbox.inputs import start_checkpoints
-from keepstep.transparent.sandbox.inputs.comparison import InputCheck, InputState
+from keepstep.transparent.sandbox.inputs.comparison import InputFinding
+from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.record import InputFile, InputKind, unpack
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.worker.process.setup_inputs import holds_settings
 
 
 class InputSupply:
-    """Finds stand-ins for the record of `check`. Paths are absolute, and spelled as the script does.
+    """Finds stand-ins for the known record. Paths are absolute, and spelled as the script does.
 
     Args:
         scratch: A directory for the stored contents that the script opens.
@@ -27,11 +29,13 @@ class InputSupply:
         is_in_setup: False once the script runs a later step segment, in which the rank read the files afresh.
     """
 
-    def __init__(self, check: InputCheck, scratch: str) -> None:
+    def __init__(self, known: KnownInputs, scratch: str) -> None:
         self.hides_edits = True
         self.hides_removals = True
         self.is_in_setup = True
-        self._check = check
+        self._check = known.check
+        self._stand_ins = known.stand_ins
+        self._busy_threads: set[int] = set()
         self._scratch = scratch
         self._history = History(0)
         self._children: dict[str, set[str]] = {}  # for each directory that leads to an input
@@ -57,7 +61,7 @@ class InputSupply:
         return sorted(
             os.path.basename(path)
             for path in self._children.get(folder, ())
-            if paths.status(self._check.real(path)) or self.stand_in(path, opens=False)
+            if paths.status(path) or self.stand_in(path, opens=False)
         )
 
     def stand_in(self, path: str, *, opens: bool) -> str | None:
@@ -66,6 +70,16 @@ class InputSupply:
         Args:
             opens: False if the script only asks whether the file exists.
         """
+        # Finding the libraries' caches takes lookups, which come here again.
+        if (thread := threading.get_ident()) in self._busy_threads:
+            return None
+        self._busy_threads.add(thread)
+        try:
+            return self._find_stand_in(path, opens=opens)
+        finally:
+            self._busy_threads.discard(thread)
+
+    def _find_stand_in(self, path: str, *, opens: bool) -> str | None:
         check = self._check
         name = check.name_of(path)
         file = check.record.files.get(name)
@@ -73,33 +87,38 @@ class InputSupply:
             return self._for_other_path(path)
         if file.kind is InputKind.LIBRARY or file.is_held or not (self.is_in_setup or file.is_later):
             return None
-        state = check.state_of(name, file)
-        if state is InputState.SAME:
-            return None
-        prefers_stored = check.is_stored(file) and start_checkpoints.decides_position(name)
-        if state is InputState.CHANGED:
-            if not self.hides_edits or (check.is_saved_again(name, file) and not prefers_stored):
-                return None
-        elif (successor := check.successor_of(path)) is not None:
-            if not prefers_stored and paths.status(check.real(successor)):
-                return check.real(successor)
-        elif not self._restores_removed(path, file, opens=opens):
-            return None
-        return self._stored_copy(path, file) if check.is_stored(file) else None
+        finding = self._for_this_lookup(check.for_next_read(name, file), opens=opens)
+        outcome = finding.decision.outcome
+        location = None
+        if outcome is InputOutcome.SUPPLY:
+            location = self._stored_copy(path, file)
+        elif outcome is InputOutcome.SUBSTITUTE and finding.facts.change is FileChange.MISSING:
+            location = check.rotations.successor_of(path)
+        if location is not None and opens:
+            self._stand_ins[name] = finding
+        return location
 
-    def _restores_removed(self, path: str, file: InputFile, *, opens: bool) -> bool:
-        if file.is_generated:
-            return False
-        if file.kind is InputKind.MODULE:
-            return self.hides_edits
-        if holds_settings(path):
-            return self.hides_removals
-        return opens or not self._check.has_lost_directory(self._check.name_of(path), file)
+    def _for_this_lookup(self, finding: InputFinding, *, opens: bool) -> InputFinding:
+        """Leave out the facts that concern other processes, and what a resume must see."""
+        facts = finding.facts
+        if facts.change is not FileChange.MISSING or finding.file.kind is InputKind.MODULE:
+            may_supply = self.hides_edits
+        elif self.hides_removals or not holds_settings(finding.name):
+            may_supply = True
+        else:  # a configuration that went with its checkpoint was not removed by the user
+            may_supply = self._check.rotations.successor_of(self._check.path_of(finding.name)) is not None
+        facts = facts._replace(
+            can_supply=facts.can_supply and may_supply,
+            is_imported_by_children=False,
+            # A script that opens the file without asking would only fail.
+            has_lost_directory=facts.has_lost_directory and not opens,
+        )
+        return finding._replace(facts=facts)
 
     def _for_other_path(self, path: str) -> str | None:
         """Find the stand-in of a directory, or of a checkpoint's file that the rank has not read."""
         check = self._check
-        if self._history.first_commit_ns is None or paths.status(check.real(path)):
+        if self._history.first_commit_ns is None or paths.status(path):
             return None
         key = name_key(path, check.directory)
         if key in self._history.missed:
@@ -111,15 +130,15 @@ class InputSupply:
             and path not in self._children
             and start_checkpoints.has_checkpoint_name(check.name_of(path))
         )
-        if (successor := check.successor_of(path, is_checkpoint=is_checkpoint)) is not None:
-            return check.real(successor) if self.is_in_setup or self._leads_to_stand_in(path) else None
+        if (successor := check.rotations.successor_of(path, is_checkpoint=is_checkpoint)) is not None:
+            return successor if self.is_in_setup or self._leads_to_stand_in(path) else None
         if not self._leads_to_stand_in(path):
             return None
         paths.make_directories(empty := f"{self._scratch}/empty")
         return empty
 
     def _leads_to_stand_in(self, folder: str) -> bool:
-        return any(self.stand_in(path, opens=False) for path in self._children.get(folder, ()))
+        return any(self._find_stand_in(path, opens=False) for path in self._children.get(folder, ()))
 
     def _stored_copy(self, path: str, file: InputFile) -> str:
         copy = f"{self._scratch}/{file.digest}/{os.path.basename(path)}"

@@ -15,10 +15,12 @@ import zlib
 from collections.abc import Callable
 
 from keepstep.core.events import InputsCompared
+from keepstep.core.worker.input_policy import FileChange
 from keepstep.transparent import notices
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.history import History
-from keepstep.transparent.sandbox.inputs.comparison import InputState
+from keepstep.transparent.sandbox.inputs.differences import InputDifferences
+from keepstep.transparent.sandbox.inputs.known import NOT_SHARED
 from keepstep.transparent.sandbox.inputs.record import (
     MAX_STORED_FILE_BYTES,
     InputFile,
@@ -26,7 +28,7 @@ from keepstep.transparent.sandbox.inputs.record import (
     InputRecord,
     stamp_of,
 )
-from keepstep.transparent.sandbox.inputs.service import NOT_SHARED, ProcessInputs
+from keepstep.transparent.sandbox.inputs.service import ProcessInputs
 from keepstep.wire.messages import ReplayLogStored
 
 MIN_INTERVAL_S = 4.0
@@ -59,8 +61,8 @@ class InputRounds:
 
     def run(self) -> None:
         """Check the next files, and again those that differed."""
-        check = self._inputs.check
-        held = self._inputs.held.current
+        check = self._inputs.known.check
+        held = self._inputs.reads.held.current
         names = [*self.suspects.values()]
         for group in self._grouped(held):
             count = min(self._quota, len(group))
@@ -71,14 +73,14 @@ class InputRounds:
             try:
                 reason = self._why_different(name, held)
             except Exception as error:  # the result must still be sent, and says that it is incomplete
-                self._inputs.note_error(error)
+                self._inputs.known.note_error(error)
                 continue
             if reason is not None and len(found) < MAX_REPORTED:
                 found.setdefault(reason, name)
         # A save or a rotation may be under way, so only a difference that lasts for two rounds counts.
         lasting = [reason for reason in found if reason in self.suspects]
         self.suspects = found
-        reasons = filter(None, [*lasting, check.why_other_python(), *self._inputs.problems.copy()])
+        reasons = filter(None, [*lasting, check.why_other_python(), *self._inputs.known.problems.copy()])
         result = InputsCompared(
             worker=self._worker,
             differences=tuple(reasons)[:MAX_REPORTED],
@@ -90,7 +92,7 @@ class InputRounds:
 
     def _grouped(self, held: dict[str, InputFile]) -> list[list[str]]:
         """Return the user's files, the files that an upgrade of a library replaces for certain, and the others."""
-        check = self._inputs.check
+        check = self._inputs.known.check
         if self._record is not check.record:
             record = self._record = check.record
             own, packages, others = self._groups = [[], [], []]
@@ -98,6 +100,14 @@ class InputRounds:
                 if file.kind is InputKind.LIBRARY:
                     within = name.rpartition("-packages/")[2].removesuffix("/__init__.py")
                     (others if "/" in within else packages).append(name)
+                elif (
+                    file.kind is InputKind.DATA
+                    and os.path.isabs(name)
+                    and not (file.is_held or file.stamp.is_large)
+                ):
+                    others.append(
+                        name
+                    )  # mostly of the system and of caches, which must not delay the check of data
                 elif not check.is_stored(file) or file.kind is InputKind.CHECKPOINT:
                     own.append(name)
                 elif file.kind is InputKind.DATA or record.spawns:
@@ -106,13 +116,27 @@ class InputRounds:
         return [[*own, *held], *libraries]
 
     def _why_different(self, name: str, held: dict[str, InputFile]) -> str | None:
-        check = self._inputs.check
-        if (file := check.record.files.get(name)) is None:
-            return check.why_unavailable(name, held[name]) if name in held else None
-        is_unseen = file.kind is InputKind.CHECKPOINT and name not in self.superseded
-        if is_unseen and check.state_of(name, file) is not InputState.SAME:
-            self.superseded.add(name)
-        return check.why_different(name, file)
+        check = self._inputs.known.check
+        findings = []
+        if (file := check.record.files.get(name)) is not None:
+            findings.append(check.for_this_process(name, file))
+            if file.kind is InputKind.CHECKPOINT and findings[0].facts.change is not FileChange.NONE:
+                self.superseded.add(name)
+        if name in held and held[name] != file:
+            findings.append(check.for_next_read(name, held[name]))
+        for finding in findings:
+            if finding.is_reported:
+                return finding.describe()
+            if (
+                finding.decision.is_unverified
+                and finding.file.is_held
+                and finding.facts.change is FileChange.CHANGED
+            ):
+                notices.add(
+                    f"the file {name} has changed while the script has it open or mapped. A replacement gets the new "
+                    "one, so recoveries are unverified. Close the file once it is read"
+                )
+        return None
 
 
 class RankInputs:
@@ -138,40 +162,52 @@ class RankInputs:
         self._history: History | None = None
         self._encoded_version = -1
         self._started_ns = time.time_ns()
-        self._saved_folders: set[str] = set()
-        self._checkpoint_folders: dict[str, str] = {}  # the canonical directory of each start checkpoint
+        self._explained: set[str] = (
+            set()
+        )  # start checkpoints that the script saves, or that a notice has named
+        self._checkpoint_paths: dict[str, str] = {}  # the canonical path of each start checkpoint
         self._stopped = threading.Event()
         self._has_committed = threading.Event()
         self._thread: threading.Thread | None = None
 
+    @property
+    def differences(self) -> InputDifferences:
+        """The inputs that this worker's warm-up has not got as the lost rank did."""
+        return self._inputs.differences
+
     def completed(self, history: bytes) -> bytes:
         """Return `history` with the current record. It is the same object while nothing changes. Training thread."""
         inputs = self._inputs
-        if inputs.recording is None or not history:
+        if inputs.reads.recording is None or not history:
             return history
         if self._history is None:
             self._history = History.decode(history)
-            inputs.check.first_commit_ns = self._history.first_commit_ns or 0
+            inputs.known.use_times_of(self._history)
             # Rank 0 records before its first commit barrier, so that the others find its record after theirs.
             if self._rank == 0:
-                inputs.shared = inputs.own
-                inputs.record_libraries()
+                inputs.known.shared = inputs.known.own
+                inputs.reads.record_libraries()
                 self._publish()
-        if self._encoded_version == inputs.recording.version:
+        if self._encoded_version == inputs.reads.recording.version:
             return history
-        self._encoded_version = inputs.recording.version
-        self._checkpoint_folders = {
-            name: os.path.dirname(os.path.realpath(inputs.check.path_of(name)))
-            for name, file in inputs.own.files.copy().items()
-            if file.kind is InputKind.CHECKPOINT and self._rank == 0
+        self._encoded_version = inputs.reads.recording.version
+        self._checkpoint_paths = {
+            name: paths.canonical(inputs.known.check.path_of(name))
+            for name, file in inputs.known.own.files.copy().items()
+            if file.kind is InputKind.CHECKPOINT
         }
-        return dataclasses.replace(History.decode(history), inputs=inputs.own.encode()).encode()
+        return dataclasses.replace(History.decode(history), inputs=inputs.known.own.encode()).encode()
 
     def note_write(self, path: str) -> None:
         """Call with the canonical path of each file that the script writes, replaces or removes."""
-        for folder in set(self._checkpoint_folders.values()) - self._saved_folders:
-            if paths.within(folder, os.path.dirname(path)) and not path.endswith((".log", ".txt", ".jsonl")):
-                self._saved_folders.add(folder)
+        folder = os.path.dirname(path)
+        suffix = os.path.splitext(path)[1]
+        for name in self._checkpoint_paths.keys() - self._explained:
+            checkpoint = self._checkpoint_paths[name]
+            # Other ranks may write the files beside this rank's. A save may also replace a directory or a link.
+            is_of_same_kind = suffix in ("", ".tmp", os.path.splitext(checkpoint)[1])
+            if paths.within(checkpoint, path) or (is_of_same_kind and paths.within(checkpoint, folder)):
+                self._explained.add(name)
 
     def committed(self) -> None:
         """Call after each commit barrier. The first call starts the thread."""
@@ -187,12 +223,12 @@ class RankInputs:
 
     def _publish(self) -> None:
         """Give the agent the first version of the record. The other ranks rely on exactly that one of rank 0."""
-        if self._inputs.is_published or self._history is None:
+        if self._inputs.known.is_published or self._history is None:
             return
-        history = dataclasses.replace(self._history, inputs=self._inputs.own.encode())
-        data = self._inputs.histories.signed(self._rank, history.encode())
+        history = dataclasses.replace(self._history, inputs=self._inputs.known.own.encode())
+        data = self._inputs.known.histories.signed(self._rank, history.encode())
         self._send(ReplayLogStored(worker=self._worker, rank=self._rank, data=data))
-        self._inputs.is_published = True
+        self._inputs.known.is_published = True
 
     def _watch(self) -> None:
         interval_s = self._rounds.interval_s
@@ -205,10 +241,10 @@ class RankInputs:
             attempts += 1
             try:
                 seen = self._update_record(seen, may_be_late=attempts < _FETCH_ATTEMPTS)
-                self._inputs.held.scan(with_children=True)
+                self._inputs.reads.held.scan(with_children=True)
                 self._name_replaced_checkpoints()
             except Exception as error:  # protection may fail; training must not
-                self._inputs.note_error(error)
+                self._inputs.known.note_error(error)
             self._rounds.run()
 
     def _await_turn(self, pause_s: float) -> bool:
@@ -226,26 +262,28 @@ class RankInputs:
     def _update_record(self, seen: object, *, may_be_late: bool) -> object:
         """Add what has been imported since the call that returned `seen`."""
         inputs = self._inputs
-        inputs.fetch_shared()
-        if inputs.shared is not None:
-            inputs.problems.pop(NOT_SHARED, None)
+        inputs.known.fetch_shared()
+        if inputs.known.shared is not None:
+            inputs.known.problems.pop(NOT_SHARED, None)
         elif not may_be_late:
-            inputs.problems[NOT_SHARED] = None
-        assert inputs.recording is not None
-        now = (len(sys.modules), inputs.recording.version, inputs.shared is None)
+            inputs.known.problems[NOT_SHARED] = None
+        assert inputs.reads.recording is not None
+        now = (len(sys.modules), inputs.reads.recording.version, inputs.known.shared is None)
         if now != seen:
-            inputs.record_libraries()
-            inputs.refresh_check()
-        if inputs.shared is not None:
+            inputs.reads.record_libraries()
+            inputs.known.refresh_check()
+        if inputs.known.shared is not None:
             self._publish()
         return now
 
     def _name_replaced_checkpoints(self) -> None:
         """Tell the user if a start checkpoint was overwritten, and it does not seem to be one of the job's saves."""
-        for name, folder in self._checkpoint_folders.items():
-            if name in self._rounds.superseded and folder not in self._saved_folders:
-                self._saved_folders.add(folder)
-                stamp = stamp_of(self._inputs.check.path_of(name))
+        shared = self._inputs.known.shared
+        for name in self._rounds.superseded - self._explained:
+            # Usually rank 0 saves a file that all ranks read, and the others cannot tell.
+            if self._rank == 0 or (shared is not None and name not in shared.files):
+                self._explained.add(name)
+                stamp = stamp_of(self._inputs.known.check.path_of(name))
                 if stamp is not None and stamp.modified_ns > self._started_ns:
                     notices.add(
                         f"the file {name} has changed. A replacement loads the new one, and fails if that builds "
@@ -277,8 +315,8 @@ class SpareInputs:
 
     def run(self) -> None:
         """Run a round, with the large files of one more rank."""
-        check = self._inputs.check
-        if self._unseen_ranks and (history := self._inputs.histories.fetch(self._unseen_ranks[-1])):
+        check = self._inputs.known.check
+        if self._unseen_ranks and (history := self._inputs.known.histories.fetch(self._unseen_ranks[-1])):
             self._unseen_ranks.pop()
             large = {
                 name: file

@@ -123,7 +123,7 @@ class Arrays(ObjectKind):
             form, details, parts = "tensor", offset, [storage]
         elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
             form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
-            process_inputs().note_held(base, str(obj.filename), str(obj.filename))
+            process_inputs().reads.note_held(base, str(obj.filename), str(obj.filename))
         elif array.dtype.hasobject:
             form, details, parts, pages = self._objects(id(obj), array, capture)
         elif is_foreign and capture.memory.is_from_setup(obj):

@@ -84,7 +84,7 @@ class Mappings(ObjectKind):
             return process_local(obj)._replace(
                 omission="the file of this memory map has no name to open again"
             )
-        process_inputs().note_held(obj, file[0], file[0])
+        process_inputs().reads.note_held(obj, file[0], file[0])
         return reduced(type_name(type(obj)), _map_file, type(obj), *file, view.nbytes)
 
     @staticmethod

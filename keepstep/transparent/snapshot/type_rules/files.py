@@ -97,7 +97,7 @@ class _RawFiles(SnapshotRule):
         if obj.writable():
             output_tracker.note_descriptor(descriptor, position if "a" in obj.mode else None)
         else:
-            process_inputs().note_held(obj, name, f"/proc/self/fd/{descriptor}")
+            process_inputs().reads.note_held(obj, name, f"/proc/self/fd/{descriptor}")
         if not obj.writable() or position != os.fstat(descriptor).st_size:
             self._shared.add(obj)
         return os.fspath(name), obj.mode, position, obj not in self._shared

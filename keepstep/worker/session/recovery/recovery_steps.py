@@ -146,7 +146,9 @@ def report_inexact(session: Session, reason: str | None) -> None:
         )
 
 
-def report_assumed(session: Session, constant: Sequence[str], unverified: str = "") -> None:
+def report_assumed(
+    session: Session, constant: Sequence[str], unverified: str = "", *, changed_inputs: Sequence[str] = ()
+) -> None:
     """Tell the open incident which state a restore has taken on trust."""
     generation = session.machine.generation
     if generation is not None and not generation.fresh:
@@ -156,6 +158,7 @@ def report_assumed(session: Session, constant: Sequence[str], unverified: str = 
                 generation=generation.number,
                 constant=tuple(constant),
                 unverified=unverified[:2000],
+                changed_inputs=tuple(changed_inputs),
             )
         )
 

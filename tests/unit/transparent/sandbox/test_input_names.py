@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.unit.transparent.sandbox.test_inputs import RANK, WARM_UP, any_site, run  # noqa: F401
+from tests.unit.transparent.sandbox.test_inputs import RANK, WARM_UP, any_site, listed, run  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ SETUP = """
         except FileNotFoundError:
             result.append(None)
 """
-FIRST_ROUND = "process_inputs().held.scan(with_children=False)"
+FIRST_ROUND = "process_inputs().reads.held.scan(with_children=False)"
 SIZES_BYTES = {"small": 5, "large": (1 << 20) + 1}
 
 
@@ -69,7 +69,8 @@ def outcomes(site, cases: list[Case]) -> dict[Case, str]:
         else:
             write(path, "new", case.size)
     texts, reported = run(site, WARM_UP, SETUP)
-    named = {"reported": reported}
+    all_listed, unverified = listed(site)
+    named = {"reported": reported, "unverified": unverified, "listed": all_listed}
     found = {}
     for case, folder, text in zip(cases, folders, texts, strict=True):
         levels = (level for level, lines in named.items() if any(folder in line for line in lines))
@@ -89,23 +90,23 @@ TABLE = {
     Case(".cache/tokens.bin", "large"): "reported",
     Case("secrets/tokens.bin", "large"): "reported",
     Case("site-packages/losses.py", use="import"): "reported",
-    Case("python-packages/tokens.bin", "large", "map"): "silent",
-    Case("site-packages/tokens.bin", "large"): "silent",
-    Case("lib/python3/tokens.bin", "large"): "silent",
-    Case("lib/python3/model.py", use="import"): "silent",
+    Case("python-packages/tokens.bin", "large", "map"): "reported",
+    Case("site-packages/tokens.bin", "large"): "reported",
+    Case("lib/python3/tokens.bin", "large"): "reported",
+    Case("lib/python3/model.py", use="import"): "reported",
     Case("secrets/tokens.bin", "large", "map"): "reported",
-    Case("tokens.lock", "large"): "silent",
-    Case("x-packages/labels.txt"): "silent",
-    Case("kv_cache/attention.py", use="import"): "silent",
-    Case("answer_key.json"): "silent",
-    Case("secrets/keys.py", use="import"): "supplied",
-    Case("labels.lock"): "silent",
-    Case(".cache/tokens.bin", "large", change="remove"): "silent",
-    Case("train-0.pt", "large", "map"): "silent",
-    Case("train.yaml", use="map"): "supplied",
-    Case("train-0.pt", "large"): "silent",
-    Case("literature.pt", "large"): "silent",
-    Case("last.ckpt"): "silent",
+    Case("tokens.lock", "large"): "reported",
+    Case("x-packages/labels.txt"): "supplied",
+    Case("kv_cache/attention.py", use="import"): "supplied",
+    Case("answer_key.json"): "unverified",
+    Case("secrets/keys.py", use="import"): "unverified",
+    Case("labels.lock"): "unverified",
+    Case(".cache/tokens.bin", "large", change="remove"): "unverified",
+    Case("train-0.pt", "large", "map"): "unverified",
+    Case("train.yaml", use="map"): "unverified",
+    Case("train-0.pt", "large"): "listed",
+    Case("literature.pt", "large"): "listed",
+    Case("last.ckpt"): "listed",
 }
 
 

@@ -17,6 +17,7 @@ import pytest
 
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs import credentials, recording, watch
+from keepstep.transparent.sandbox.inputs.differences import after_warm_up
 from keepstep.transparent.sandbox.inputs.record import InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
 from keepstep.worker.process import mode, storage_errors
@@ -33,7 +34,7 @@ rank = RankInputs(process_inputs(), worker=0, rank=0, world_size=1, send=lambda 
 history = rank.completed(sandbox.record_first_commit())
 {training}
 (BASE / "history").write_bytes(rank.completed(history))
-(BASE / "held").write_bytes(process_inputs().held.page())
+(BASE / "held").write_bytes(process_inputs().reads.held.page())
 print(repr(result), file=sys.stderr)
 """
 WARM_UP = """
@@ -45,7 +46,8 @@ sandbox.wake(0)
 differences = sandbox.input_differences(0, held)
 sandbox.leave()
 {training}
-print(repr((result, differences)), file=sys.stderr)
+(BASE / "listed").write_text(repr((differences.listed, differences.unverified)))
+print(repr((result, differences.reported)), file=sys.stderr)
 """
 LARGE = random.Random(0).randbytes(2 << 20)
 slow = pytest.mark.slow
@@ -61,6 +63,11 @@ def any_site():
 def run(site, template, setup, training=""):
     code = template.format(setup=textwrap.dedent(setup), training=textwrap.dedent(training))
     return ast.literal_eval(site.run(code).splitlines()[-1])
+
+
+def listed(site):
+    """Return the changes that the last warm-up has listed, and those of them that leave it unverified."""
+    return ast.literal_eval((site.base / "listed").read_text())
 
 
 def change(site, command):
@@ -233,7 +240,7 @@ def test_file_that_a_child_process_holds_differs_once_it_is_replaced(any_site):
         child = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         child.stdout.read(4)
         for _ in range(2):
-            process_inputs().held.scan(with_children=True)
+            process_inputs().reads.held.scan(with_children=True)
         child.communicate(b"\\n")
     """
     run(any_site, RANK, "result = None", training)
@@ -247,16 +254,16 @@ def inputs(tmp_path, monkeypatch):
     monkeypatch.setattr(mode, "_chosen", "")  # another test of this process may have called keepstep.init()
     monkeypatch.setattr(storage_errors, "find_lost_directory", storage_errors.find_lost_directory)
     inputs = ProcessInputs()
-    inputs.recording = recording.InputRecording(inputs.own, str(tmp_path), started_ns=2**63)
+    inputs.reads.recording = recording.InputRecording(inputs.known.own, str(tmp_path), started_ns=2**63)
     return inputs
 
 
 def read_files(inputs, files):
     for name, data in files.items():
         Path(name).write_bytes(data)
-        inputs.note_open(name, writes=False)
-    inputs.end_setup()
-    inputs.refresh_check()
+        inputs.reads.note_read(os.path.abspath(name))
+    inputs.reads.end_setup()
+    inputs.known.refresh_check()
 
 
 def test_change_beyond_the_limit_of_stored_data_is_named(inputs):
@@ -264,14 +271,14 @@ def test_change_beyond_the_limit_of_stored_data_is_named(inputs):
     read_files(inputs, files)
     for name in files:
         Path(name).write_text("other")
-    assert inputs.check.differences() == ["the file 1.bin has changed"]
+    assert after_warm_up(inputs.known).reported == ["the file 1.bin has changed"]
 
 
 def test_edit_is_named_if_spawned_processes_would_import_it(inputs):
-    inputs.own.spawns = True
+    inputs.known.own.spawns = True
     read_files(inputs, {"data.py": b"N = 1"})
     Path("data.py").write_text("N = 22")
-    [difference] = inputs.check.differences()
+    [difference] = after_warm_up(inputs.known).reported
     assert "data.py has changed, and the processes that the script spawns" in difference
 
 
@@ -280,15 +287,15 @@ def test_sampled_file_differs_once_it_is_seen_to_be_rewritten(inputs, monkeypatc
     read_files(inputs, {"tokens.bin": LARGE})
     Path("tokens.bin").write_bytes(LARGE[:5000] + b"xx" + LARGE[5002:])  # between two samples
     os.utime("tokens.bin", (1, 1))
-    assert inputs.check.differences() == ["the file tokens.bin has changed"]
+    assert after_warm_up(inputs.known).reported == ["the file tokens.bin has changed"]
 
 
 def test_rank_stores_only_the_contents_that_rank_0_lacks(inputs, monkeypatch):
-    monkeypatch.setattr(inputs, "note_libraries", lambda: None)
+    monkeypatch.setattr(inputs.known, "find_loaded_code", set)
     read_files(inputs, {"model.py": b"common", "rank1.yaml": b"own"})
-    inputs.shared = InputRecord(contents=dict([next(iter(inputs.own.contents.items()))]))
-    inputs.record_libraries()
-    assert list(map(unpack, inputs.own.contents.values())) == [b"own"]
+    inputs.known.shared = InputRecord(contents=dict([next(iter(inputs.known.own.contents.items()))]))
+    inputs.reads.record_libraries()
+    assert list(map(unpack, inputs.known.own.contents.values())) == [b"own"]
 
 
 def test_file_that_is_opened_anew_in_each_step_is_examined_once(inputs, monkeypatch):
@@ -298,10 +305,10 @@ def test_file_that_is_opened_anew_in_each_step_is_examined_once(inputs, monkeypa
     pages = []
     for _ in range(3):
         with open("tokens.bin", "rb") as file:
-            inputs.note_held(file, "tokens.bin", "tokens.bin")
-            pages.append(inputs.held.page())
+            inputs.reads.note_held(file, "tokens.bin", "tokens.bin")
+            pages.append(inputs.reads.held.page())
     assert len(digests) == 1 and pages[0] is pages[2] and b"tokens.bin" in pages[0]
-    assert inputs.held.page() == b"{}"
+    assert inputs.reads.held.page() == b"{}"
 
 
 def test_lasting_difference_is_reported_until_it_is_undone(inputs):
@@ -321,7 +328,7 @@ def test_rank_that_hangs_runs_no_round(inputs, monkeypatch):
     rounds = queue.Queue()
     monkeypatch.setattr(watch, "MIN_INTERVAL_S", 1 / watch.ROUNDS_PER_S)
     monkeypatch.setattr(watch.InputRounds, "run", lambda self: rounds.put(None))
-    monkeypatch.setattr(inputs, "note_libraries", lambda: None)
+    monkeypatch.setattr(inputs.known, "find_loaded_code", set)
     rank = watch.RankInputs(inputs, worker=0, rank=0, world_size=1, send=lambda message: None)
     rank.completed(History(1, 2).encode())
     try:
@@ -338,7 +345,7 @@ def test_ranks_of_a_large_job_share_the_checks(inputs, monkeypatch):
     monkeypatch.setattr(recording, "MAX_STORED_FILE_BYTES", 0)
     read_files(inputs, {f"{number}.bin": b"data" for number in range(200)})
     checked = []
-    monkeypatch.setattr(inputs.check, "why_different", lambda name, file: checked.append(name))
+    monkeypatch.setattr(watch.InputRounds, "_why_different", lambda self, name, held: checked.append(name))
     for worker in range(50):
         rounds = watch.InputRounds(inputs, worker=worker, world_size=2048, send=lambda event: None)
         rounds.run()
