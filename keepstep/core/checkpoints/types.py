@@ -8,6 +8,11 @@ CHANGES_FLAG = "--resume-with-changes"
 MAX_CHANGES = 40  # listed by the launcher and in the ledger, of the applied and of the ignored ones
 
 
+def may_read_own_name(script: bytes) -> bool:
+    """Return whether a copy of this text under another name may be another job, as by choosing its settings."""
+    return b"__file__" in script or b"argv[0]" in script
+
+
 @message("CheckpointSpec")
 class CheckpointSpec:
     """A job's checkpoint settings.

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.checkpoint import layout
-from keepstep.core.checkpoints.types import CHANGES_FLAG
+from keepstep.core.checkpoints.types import CHANGES_FLAG, may_read_own_name
 from keepstep.errors import UsageError
-from keepstep.inputs.files import read_text
+from keepstep.inputs.files import read_bytes, read_text
 from keepstep.inputs.secret_values import conceal
 from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import read_progress
@@ -43,11 +43,15 @@ class JobCommand:
         arguments: The script's arguments, without secrets.
         details: Digests of its working directory, its configuration files and the variables that the command has
             set. Some of these change from run to run, so they only decide between jobs with equal arguments.
+        contents: A digest of the script, if that identifies it under any name. Launchers generate such scripts.
+        path_detail: The one of the `details` that stands for the script's path.
     """
 
     script: str | None
     arguments: list[str]
     details: frozenset[str] = frozenset()
+    contents: str | None = None
+    path_detail: str = ""
 
     @classmethod
     def of(cls, words: Sequence[str], directory: str, variables: Mapping[str, str]) -> JobCommand:
@@ -57,15 +61,28 @@ class JobCommand:
             if word.endswith(_SETTINGS_SUFFIXES):
                 with contextlib.suppress(*_DAMAGE):
                     details.append(read_text(Path(word.rpartition("=")[2]), limit_bytes=_MAX_BYTES))
-        # 24 bits are enough to notice a change, and too few to identify a secret.
-        digests = frozenset(hashlib.sha256(os.fsencode(text)).hexdigest()[:6] for text in details)
         arguments = [conceal(option, word) for option, word in itertools.pairwise(words)]
-        return cls(os.path.basename(words[0]), arguments, digests)
+        return cls(
+            script=os.path.basename(words[0]),
+            arguments=arguments,
+            details=frozenset(map(_detail, details)),
+            contents=_script_digest(words[0]),
+            path_detail=_detail(words[0]),
+        )
+
+    def has_script_of(self, other: JobCommand) -> bool:
+        """Whether the scripts have the same name or the same contents."""
+        return self.script == other.script or (self.contents is not None and self.contents == other.contents)
+
+    def differing_details(self, other: JobCommand) -> frozenset[str]:
+        """Return the details that only one of two matching jobs has, apart from a renamed script's paths."""
+        ignored = () if self.script == other.script else (self.path_detail, other.path_detail)
+        return (self.details ^ other.details).difference(ignored)
 
     def matches(self, other: JobCommand) -> bool:
         """Whether this recorded job has the script and the arguments of `other`."""
         if self.script is not None:
-            return (self.script, self.arguments) == (other.script, other.arguments)
+            return self.has_script_of(other) and self.arguments == other.arguments
         # Checkpoints conceal secrets in another way.
         return len(self.arguments) == len(other.arguments) and all(
             old == new or "<hidden " in old + new
@@ -84,10 +101,22 @@ class JobCommand:
 
     def record(self, directory: Path) -> None:
         """Make `directory` this job's. A controller may have no access, and its only job needs no record."""
-        body = {"script": self.script, "arguments": self.arguments, "details": sorted(self.details)}
+        body = {**dataclasses.asdict(self), "details": sorted(self.details)}
         with contextlib.suppress(OSError):
             directory.mkdir(parents=True, exist_ok=True)
             layout.write_atomically(directory / RECORD, json.dumps(body).encode() + b"\n")
+
+
+def _detail(text: str) -> str:
+    # 24 bits are enough to notice a change, and too few to identify a secret.
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:6]
+
+
+def _script_digest(path: str) -> str | None:
+    with contextlib.suppress(*_DAMAGE):
+        if os.path.isfile(path) and not may_read_own_name(text := read_bytes(path, limit_bytes=_MAX_BYTES)):
+            return hashlib.sha256(text).hexdigest()[:16]
+    return None
 
 
 def numbered(first: Path, number: int) -> Path:
@@ -125,12 +154,13 @@ def choose_number(
         and (owner := _owner(numbered(first, number))) is not None
     }
 
-    def distance(number: int) -> tuple[int, bool, int]:
-        return len(owners[number].details ^ job.details), number != position, number
+    def distance(number: int) -> tuple[bool, int, bool, int]:
+        owner = owners[number]
+        return owner.script != job.script, len(owner.differing_details(job)), number != position, number
 
     is_alone = position == 1 and owners.keys() == {1}
     for number in sorted((number for number in owners if owners[number].matches(job)), key=distance):
-        differs = owners[number].script is not None and owners[number].details != job.details
+        differs = owners[number].script is not None and owners[number].differing_details(job)
         if not (differs and _is_finished(numbered(first, number))) and claim(number):
             return number
     if is_alone and _continues(first, owners[1], job, with_changes=with_changes, warn=warn) and claim(1):
@@ -161,7 +191,7 @@ def _continues(
         return True
     if not os.path.exists(directory / UNFINISHED_COMMAND):
         return True
-    if with_changes and owner.script == job.script:
+    if with_changes and owner.has_script_of(job):
         raise UsageError(
             f"{directory} belongs to a finished job with other arguments or settings, whose command was then "
             f"interrupted or failed. If this is the next job of a sweep, start it without {CHANGES_FLAG}. "
@@ -177,7 +207,13 @@ def _is_finished(directory: Path) -> bool:
 def _owner(directory: Path) -> JobCommand | None:
     with contextlib.suppress(*_DAMAGE):
         body = json.loads(read_text(directory / RECORD, limit_bytes=_MAX_BYTES))
-        return JobCommand(str(body["script"]), list(map(str, body["arguments"])), frozenset(body["details"]))
+        return JobCommand(
+            script=str(body["script"]),
+            arguments=list(map(str, body["arguments"])),
+            details=frozenset(body["details"]),
+            contents=body.get("contents"),
+            path_detail=str(body.get("path_detail", "")),
+        )
     with contextlib.suppress(OSError):
         for checkpoint in list_checkpoints(directory):
             with contextlib.suppress(*_DAMAGE):

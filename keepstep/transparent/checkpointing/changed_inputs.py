@@ -129,7 +129,10 @@ class InputComparison:
         """Return all the texts that hold the script's settings now, changed or not."""
         invocation = self._invocation
         root = os.path.dirname(invocation.command[2])
-        sources = [os.path.join(root, name) for name in self._identity.sources]
+        sources = [
+            os.path.join(root, name) for name in self._identity.sources if name != self._identity.entry
+        ]
+        sources.append(invocation.command[2])  # it may have been renamed
         files = [name for name, digest in self._saved.files.items() if digest != GENERATED]
         files += filter(setup_inputs.holds_settings, self._named)
         variables = [invocation.environment.get(name, "") for name in self._saved.variables]

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
 
-from keepstep.core.checkpoints.types import CHANGES_FLAG
+from keepstep.core.checkpoints.types import CHANGES_FLAG, may_read_own_name
 from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
@@ -168,16 +168,37 @@ class IdentityObserver:
         for module, (name, packed) in saved.texts.items():
             if name in changed and not (module.startswith(_LOADED) and changed[name] is None):
                 with contextlib.suppress(SyntaxError, ValueError, RecursionError):
-                    found[module] = _edit(os.path.join(self._root, name), packed, changed[name] or b"")
+                    found[module] = _edit(self._path(saved, name), packed, changed[name] or b"")
         return found
 
     def version_changes(self, saved: ScriptIdentity) -> list[IdentityChange]:
         """Return the differences in the versions of Python and the libraries, also those that are accepted."""
         return [change for change in self._all_changes(saved) if change.kind == VERSIONS]
 
+    def _path(self, saved: ScriptIdentity, name: str) -> str:
+        """Return where one of the saved sources is now. The script may have another name."""
+        return os.path.join(self._root, self._entry if name == saved.entry else name)
+
+    def _renaming(self, saved: ScriptIdentity) -> IdentityChange | None:
+        """Judge another name of the script by its contents, because launchers generate scripts under random names."""
+        if saved.entry == self._entry:
+            return None
+        difference = f"the script was {saved.entry[:200]} and is {self._entry[:200]}"
+        text = _read(self._path(saved, saved.entry))
+        if text is None:
+            return IdentityChange(difference)
+        if _digest(text) == saved.sources.get(saved.entry):
+            if may_read_own_name(text):
+                return IdentityChange(f"{difference}, and it may read its own name", CODE)
+            return None
+        for name, packed in saved.texts.values():
+            if name == saved.entry and _shares_half_of_lines(_unpacked(packed), text):
+                return IdentityChange(difference, CODE)
+        return IdentityChange(difference)
+
     def _changed_sources(self, saved: ScriptIdentity) -> dict[str, bytes | None]:
         """Return the text of each changed file. A missing one outside the script's directory was generated."""
-        texts = {name: _read(os.path.join(self._root, name)) for name in saved.sources}
+        texts = {name: _read(self._path(saved, name)) for name in saved.sources}
         return {
             name: text
             for name, text in texts.items()
@@ -192,7 +213,7 @@ class IdentityObserver:
         for name, text in changed.items():
             if name in listed - imported:
                 continue
-            path = os.path.join(self._root, name)
+            path = self._path(saved, name)
             difference = f"{path} is missing" if text is None else f"{path} has changed"
             if path not in edits:
                 why = "does not compile" if name in listed else "the checkpoint does not hold its old text"
@@ -218,9 +239,10 @@ class IdentityObserver:
             yield IdentityChange(
                 f"Python was {saved.python} and is {_python()}", VERSIONS if same_bytecode else ""
             )
-        if saved.entry != self._entry:
-            yield IdentityChange(f"the script was {saved.entry[:200]} and is {self._entry[:200]}")
-            return
+        if (renaming := self._renaming(saved)) is not None:
+            yield renaming
+            if not renaming.kind:
+                return
         yield from self._source_changes(saved)
         for text in setup_inputs.argument_changes(saved.arguments, self._arguments) + self.named_file_changes(
             saved
@@ -286,7 +308,18 @@ def _digest(text: bytes) -> str:
 
 @functools.cache
 def _edit(path: str, packed: str, new: bytes) -> SourceEdit:
-    return SourceEdit(path, zlib.decompress(base64.b64decode(packed)), new)
+    return SourceEdit(path, _unpacked(packed), new)
+
+
+def _unpacked(packed: str) -> bytes:
+    return zlib.decompress(base64.b64decode(packed))
+
+
+def _shares_half_of_lines(old: bytes, new: bytes) -> bool:
+    """Tell an edited file from another one, much as git detects a rename."""
+    old_lines = set(map(bytes.strip, old.splitlines())) - {b""}
+    new_lines = set(map(bytes.strip, new.splitlines())) - {b""}
+    return 2 * len(old_lines & new_lines) >= max(len(old_lines), len(new_lines))
 
 
 def _version(name: str, variables: Mapping[str, object]) -> str:

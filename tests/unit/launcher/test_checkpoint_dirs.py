@@ -83,3 +83,23 @@ def test_directories_of_release_0_3_0_are_found_by_their_checkpoints(tmp_path):
     for number, name in enumerate(["transparent-ddp", "transparent-fsdp", "model-aware"], 1):
         (tmp_path / name / "checkpoints").rename(numbered(tmp_path / "ck", number))
     assert sweep(tmp_path, job("fsdp"), job(), job("hsdp"), job("ddp")) == [2, 3, 4, 1]
+
+
+def generated(path, text):
+    path.write_text(text)
+    return JobCommand.of([str(path)], ".", {})
+
+
+@pytest.mark.parametrize("last", ["ended", "finished"])
+def test_generated_scripts_are_found_by_their_contents(tmp_path, last):
+    sweep(tmp_path, generated(tmp_path / "a.py", "f(1)"), generated(tmp_path / "b.py", "f(2)"), last=last)
+    assert sweep(tmp_path, generated(tmp_path / "c.py", "f(2)"), generated(tmp_path / "d.py", "f(3)")) == [
+        2,
+        3,
+    ]
+
+
+@pytest.mark.parametrize(("text", "name", "number"), [("f()", "b.py", 2), ("f(__file__)", "c.py", 3)])
+def test_copies_of_a_script_are_told_apart_by_name(tmp_path, text, name, number):
+    sweep(tmp_path, generated(tmp_path / "a.py", text), generated(tmp_path / "b.py", text))
+    assert sweep(tmp_path, generated(tmp_path / name, text)) == [number]
