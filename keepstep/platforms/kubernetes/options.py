@@ -11,6 +11,7 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
+from keepstep.ledger.urls import require_path
 from keepstep.platforms.api import Submission
 
 STATE_DIRECTORY = "/var/lib/keepstep"
@@ -207,6 +208,9 @@ def check_checkpoint_volume(job: Submission, pod: Mapping[str, Any], warn: Calla
     """Raise UsageError if the job's checkpoints cannot outlive a node pod with this spec, and warn if in doubt."""
     [container] = pod["containers"]
     variables = {variable["name"]: variable.get("value") for variable in container["env"]}
+    for name, value in variables.items():
+        if name.startswith("KEEPSTEP_") and name.endswith("_DIR"):
+            require_path(str(value), name)
     if not (directory := job.value_of("checkpoint-dir") or variables.get("KEEPSTEP_CHECKPOINT_DIR")):
         return
     subject = f"--checkpoint-dir {directory}"

@@ -36,6 +36,7 @@ def error_of(tmp_path, monkeypatch, capsys):
         f"controller --take-over {URL}",
         f"submit slurm --dry-run --checkpoint-dir {URL} {JOB}",
         f"submit kubernetes --dry-run --image i --volume c:/c --checkpoint-dir {URL} {JOB}",
+        f"submit kubernetes --dry-run --image i --env KEEPSTEP_CHECKPOINT_DIR={URL} {JOB}",
         f"checkpoint list {URL}",
         f"checkpoint export . {URL}",
         f"status {URL}",
