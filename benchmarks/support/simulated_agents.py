@@ -32,6 +32,7 @@ from keepstep.agent.health import REPEAT_EVERY_REPORTS
 from keepstep.agent.watchdog.sampler import TIMINGS_EVERY_REPORTS
 from keepstep.agent.workers import limits
 from keepstep.core.actions import Announce, KillWorker, Probe, StandBy, StartWorker
+from keepstep.core.directories import TRY_DIRECTORIES
 from keepstep.core.events import (
     ComputeTimed,
     HealthSeen,
@@ -195,6 +196,8 @@ class SimulatedAgent:
                     self.live_workers[message.worker] = message.slot
                     await self._send(ModeChosen(worker=message.worker, mode="model-aware"))
                     await self._send(WorkerIdle(worker=message.worker, readiness="warm"))
+                case Ask() if message.what == TRY_DIRECTORIES:
+                    await self._send(Answer(request=message.request, ok=True, data=b"{}"))
                 case Ask():  # diagnostics for an incident
                     if message.request:
                         payload = diagnostics(

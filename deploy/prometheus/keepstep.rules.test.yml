@@ -340,3 +340,32 @@ tests:
               summary: "A host's clock is more than 100 ms off"
               description: "c:1: n2 differs from the reference host by at least 2s."
               runbook_url: docs/operations.md#alert-clock-offset
+
+  - name: lasting storage problems alert, and passing ones do not
+    interval: 1m
+    input_series:
+      - series: 'keepstep_directory_problems{directory="checkpoint", instance="c:1", job="keepstep"}'
+        values: "1x5 0x15"
+      - series: 'keepstep_directory_problems{directory="run", instance="c:1", job="keepstep"}'
+        values: "0 0 1 1 0x16"
+      - series: 'keepstep_checkpoint_failing{instance="c:1", job="keepstep"}'
+        values: "1x20"
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: KeepstepDirectoryProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep, directory: checkpoint}
+            exp_annotations:
+              summary: "A node has a problem with the checkpoint or run directory"
+              description: "c:1: the checkpoint directory. keepstep status names the nodes and the cause."
+              runbook_url: docs/operations.md#alert-directory-problem
+      - {eval_time: 7m, alertname: KeepstepDirectoryProblem, exp_alerts: []}
+      - {eval_time: 14m, alertname: KeepstepCheckpointFailing, exp_alerts: []}
+      - eval_time: 16m
+        alertname: KeepstepCheckpointFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
+            exp_annotations:
+              summary: "Checkpoints are not being saved"
+              description: "c:1: a preemption may lose the steps since the newest checkpoint."
+              runbook_url: docs/operations.md#alert-checkpoint-failing

@@ -130,6 +130,26 @@ groups:
           description: "{{ $labels.instance }}: {{ $value }} ranks. Losing the last copy of a shard would roll all ranks back."
           runbook_url: docs/operations.md#alert-ranks-uncovered
 
+      - alert: KeepstepDirectoryProblem
+        expr: keepstep_directory_problems > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node has a problem with the checkpoint or run directory"
+          description: "{{ $labels.instance }}: the {{ $labels.directory }} directory. keepstep status names the nodes and the cause."
+          runbook_url: docs/operations.md#alert-directory-problem
+
+      - alert: KeepstepCheckpointFailing
+        expr: keepstep_checkpoint_failing == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Checkpoints are not being saved"
+          description: "{{ $labels.instance }}: a preemption may lose the steps since the newest checkpoint."
+          runbook_url: docs/operations.md#alert-checkpoint-failing
+
       - alert: KeepstepLedgerLost
         expr: keepstep_ledger_lost == 1
         labels:

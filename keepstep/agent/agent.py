@@ -24,6 +24,7 @@ from keepstep.agent.control.client import ControllerConnection, ProtocolMismatch
 from keepstep.agent.control.failover import RaftFollower
 from keepstep.agent.control.outbox import ResendBuffer
 from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
+from keepstep.agent.directories import DirectoryService
 from keepstep.agent.draining import NodeDrainer
 from keepstep.agent.file_keeper import CHECK_INTERVAL_S, FileKeeper
 from keepstep.agent.health import HealthFilter, watch_health
@@ -143,6 +144,7 @@ class Agent:
         self._files = FileKeeper(config.node, self._dirs, self._workers, self._adoption, self._report)
         self._backfill = BackfillRunner(run_dir, self._controller.send)
         self._checkpoints = CheckpointService(config.node, self._controller.send, self._notify)
+        self._directories = DirectoryService(run_dir, lambda: self._spec, self.rpc_handlers)
         self._memory_writer = MemoryWriter(config, self._worker_service.fetch, self._controller.send)
         self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
         self._suspects = SuspectReporter(
@@ -596,7 +598,7 @@ class Agent:
             self._workers.kill_all()
             await asyncio.gather(self._workers.end_all(), self._backfill.end_all())
             await self._tasks.finish(DUMP_TIMEOUT_S)
-        await self._checkpoints.close()
+        await asyncio.gather(self._checkpoints.close(), self._directories.close())
         self._suspects.close()
         await self._tasks.cancel()
         self._dirs.stop_restoring()

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from keepstep.checkpoint import signing
+from keepstep.checkpoint.manifest import TRANSPARENT
 from keepstep.core.actions import (
     CommitCheckpoint,
     DiscardCheckpoint,
@@ -22,6 +26,7 @@ from keepstep.core.checkpoints.types import CheckpointSpec, StoredCheckpoint
 from keepstep.core.events import CheckpointCommitted, CheckpointsFound, Event, NodeSignalled
 from keepstep.ledger import checkpoints
 from keepstep.ledger.checkpoint_progress import read_progress, write_progress
+from keepstep.wire.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
 GATHER_S = 3.0  # longer than `JobConfig.signal_gather_s`
@@ -29,6 +34,8 @@ SLACK_S = 30.0  # added to the controller's deadline for a last save
 FLUSH_TIMEOUT_S = 5.0
 MAX_PENDING = 64
 MAX_LISTED = 100
+
+log = logging.getLogger(__name__)  # on the controller's node, `log_line` shows nothing
 
 Request = FindCheckpoints | CommitCheckpoint | DiscardCheckpoint | RecordProgress
 
@@ -83,10 +90,10 @@ class CheckpointService:
 
     async def close(self) -> None:
         """Finish the pending requests, such as the job's final progress."""
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(TimeoutError, RuntimeError):  # the latter if no thread can start
             await asyncio.wait_for(self._idle.wait(), FLUSH_TIMEOUT_S)
             if self._hold is not None:
-                self._hold.close()
+                await result_within(FLUSH_TIMEOUT_S, self._hold.close)
 
     # ---- requests ----
 
@@ -127,6 +134,8 @@ class CheckpointService:
         if self._hold is None:
             with contextlib.suppress(OSError):  # a full or read-only directory can still be resumed from
                 self._hold = checkpoints.hold(directory, self._spec.run)
+                if not self._hold.is_locked:
+                    log.warning("%s has no file locks, so a second job in it would go unnoticed", directory)
         match request:
             case FindCheckpoints():
                 return self._find(directory, request)
@@ -134,13 +143,24 @@ class CheckpointService:
                 committed = self._commit(directory, request)
                 # Deleting can take long, and a job that is stopping has no time for it.
                 loop.call_soon_threadsafe(self._send, committed)
-                self._prune(directory, loop)
+                self._prune(directory)
             case DiscardCheckpoint(name=name):
                 if all(entry.name != name for entry in checkpoints.list_checkpoints(directory)):
                     checkpoints.discard(directory, name)
             case RecordProgress(progress=progress):
                 write_progress(directory, progress, self._spec.run)
+                if (
+                    progress.state == "running"
+                ):  # the directory may have been full at the start, or emptied since
+                    self._create_key(directory)
         return None
+
+    def _create_key(self, directory: Path) -> None:
+        """Create the signing key, in either mode: the script has not chosen one when the directory is listed."""
+        assert self._job is not None
+        if not {**os.environ, **self._job.env}.get(signing.SECRET_VARIABLE):
+            with contextlib.suppress(OSError):  # the directory's trial reports the cause
+                signing.create_key(directory)
 
     def _find(self, directory: Path, request: FindCheckpoints) -> CheckpointsFound:
         run = self._spec.run
@@ -156,6 +176,9 @@ class CheckpointService:
         usable = next((entry for entry in entries if entry.newer or not entry.problem), None)
         if usable is not None and usable.newer:
             raise ValueError(usable.problem)
+        # Snapshots that were copied without their key need that one, and the ranks say so.
+        if not any(entry.mode == TRANSPARENT for entry in entries):
+            self._create_key(directory)
         found = tuple(
             StoredCheckpoint(
                 name=one.name,
@@ -184,8 +207,8 @@ class CheckpointService:
         )
         return CheckpointCommitted(node=self._node, name=request.name, has_nan=manifest.has_nan)
 
-    def _prune(self, directory: Path, loop: asyncio.AbstractEventLoop) -> None:
+    def _prune(self, directory: Path) -> None:
         try:
             checkpoints.prune(directory, self._spec.keep, run=self._spec.run)
         except (OSError, ValueError) as error:
-            loop.call_soon_threadsafe(self._log_line, f"cannot delete old checkpoints: {error}", "warning")
+            log.warning("cannot delete old checkpoints: %s", error)

@@ -197,8 +197,11 @@ class Export:
                     yield (path if whole == first else (f"rank_{whole.owner}", *path)), whole, chunks
                     seen.add(content)
 
-    def write(self, path: Path, ranges: Mapping[str, Sequence[int]]) -> None:
-        """Write the metadata file durably. `ranges` has the start and length of each tensor in turn, by data file."""
+    def write(self, path: Path, ranges: Mapping[str, Sequence[int]], rank: int) -> None:
+        """Write the metadata file durably. Every `rank` that does so writes the same bytes.
+
+        `ranges` has the start and length of each tensor in turn, by data file.
+        """
         tensors: dict[str, Any] = {}
         columns = _StorageColumns()
         box_of = functools.cache(_box)  # most tensors are split alike
@@ -219,11 +222,11 @@ class Export:
             planner_data=paths,
             storage_data=columns.storage_data(),
             # It has no path: checkpoints are moved, and Python before 3.13 cannot unpickle a newer one's `Path`.
-            storage_meta=StorageMeta(save_id=str(uuid.uuid4())),
+            storage_meta=StorageMeta(save_id=str(uuid.uuid5(uuid.NAMESPACE_URL, ascii(path.name)))),
             version=CURRENT_DCP_VERSION,
         )
-        # Only the rank with the claim writes here. Streaming saves it a copy of a large job's metadata.
-        temporary = path / f"{layout.DCP_METADATA}.tmp"
+        # Streaming saves a copy of a large job's metadata.
+        temporary = path / layout.metadata_draft(rank)
         with temporary.open("wb") as file:
             pickle.dump(metadata, file)
         layout.sync(temporary)

@@ -16,6 +16,7 @@ ABANDONED = "ABANDONED"  # an empty file: training went on without this checkpoi
 SUMS = "SHA256SUMS"
 DCP_METADATA = ".metadata"
 DCP_METADATA_CLAIM = ".metadata.claim"
+TRIAL_PREFIX = ".keepstep-trial-"  # beside the checkpoints, while a node tries the directory
 
 _MARKER_PREFIX = ".keepstep-"
 _OWN_FILE = re.compile(
@@ -34,9 +35,39 @@ def state_file(rank: int) -> str:
     return f"rank-{rank}.state"
 
 
+def metadata_draft(rank: int) -> str:
+    """Return the name under which a rank writes DCP's metadata."""
+    return f"{DCP_METADATA}.{rank:08x}.tmp"
+
+
 def is_own_file(name: str) -> bool:
     """Return whether Keepstep writes files of this name into a checkpoint."""
     return _OWN_FILE.fullmatch(name) is not None
+
+
+def is_trial(name: str) -> bool:
+    """Return whether a file or folder of this name belongs to a trial of the directory."""
+    return re.fullmatch(re.escape(TRIAL_PREFIX) + "[0-9a-f]{16}", name) is not None
+
+
+def is_lost_race(error: OSError) -> bool:
+    """Return whether the creation of a file may have failed because another node has created it.
+
+    gcsfuse shows a new file only once it is closed. So several nodes can create it, and all but the first get
+    ESTALE when they sync or close it.
+    """
+    return error.errno in (errno.EEXIST, errno.ESTALE)
+
+
+def claim(path: Path) -> bool:
+    """Create an empty file, and return False if it exists. Several nodes may get True. Raises OSError."""
+    try:
+        path.touch(exist_ok=False)
+    except OSError as error:
+        if not is_lost_race(error):
+            raise
+        return False
+    return True
 
 
 def _marker(path: Path) -> Path:
@@ -68,9 +99,9 @@ def create(path: Path) -> None:
     """Create a checkpoint's directory, unless another rank has. Raises OSError."""
     path.mkdir(parents=True, exist_ok=True)
     names = os.listdir(path)
-    if MANIFEST in names or (names and not is_own_directory(path)):
+    if MANIFEST in names or (names and (path.is_symlink() or _marker(path).name not in names)):
         raise FileExistsError(errno.EEXIST, "The directory is in use", str(path))
-    _marker(path).touch()
+    claim(_marker(path))
 
 
 def remove(path: Path) -> None:
@@ -90,6 +121,14 @@ def remove(path: Path) -> None:
             # A rank is still writing, or NFS keeps a deleted file that is open: leave it to the next cleanup.
             if any(is_own_file(name) or name.startswith(".nfs") for name in os.listdir(path)):
                 _marker(path).touch()
+
+
+def create_private(path: Path, data: bytes) -> None:
+    """Write a new file durably, with mode 600. Raises OSError."""
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def write_atomically(path: Path, data: bytes) -> None:

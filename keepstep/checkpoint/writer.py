@@ -29,19 +29,18 @@ _SHARED = ("step", "lineage", "world_size", "mode")
 _ENTRY_KEYS = frozenset({"file", "item", "digest", "dtype", "shape", "paths", "position"})
 
 
-def complete_if_last(path: Path, world_size: int) -> None:
+def complete_if_last(path: Path, world_size: int, own_rank: int) -> None:
     """Complete the checkpoint if every rank's index exists and no other rank is completing it.
 
-    Every rank calls this after writing its own index, so at least one of them sees them all.
+    Every rank calls this after writing its own index, so at least one of them sees them all. The claim only
+    saves work: ranks that both get it write equal files.
 
     Raises:
         OSError, CheckpointError: If the checkpoint cannot be completed.
     """
     if not set(os.listdir(path)).issuperset(map(layout.index_file, range(world_size))):
         return
-    try:
-        (path / layout.DCP_METADATA_CLAIM).touch(exist_ok=False)
-    except FileExistsError:
+    if not layout.claim(path / layout.DCP_METADATA_CLAIM):
         return
     export = Export()
     shared: dict[str, Any] = {}
@@ -57,13 +56,15 @@ def complete_if_last(path: Path, world_size: int) -> None:
                 raise CheckpointError(f"rank {rank} saved {key} {index[key]}, but rank 0 saved {shared[key]}")
         files[layout.index_file(rank)] = _sum_of(data)
         for name, written in index["written"].items():
-            files[name] = FileSum(written["bytes"], written["sha256"])
+            checksum = FileSum(written["bytes"], written["sha256"])
+            if files.setdefault(name, checksum) != checksum:
+                raise CheckpointError(f"rank {rank} and another wrote different bytes to {path / name}")
             ranges[name] = array("Q", itertools.chain.from_iterable(written.get("ranges", ())))
         needed.update(index["tensors"].values())
         any_has_nan |= index["has_nan"]
     if missing := sorted(needed - files.keys()):
         raise CheckpointError(f"no rank finished writing {path / missing[0]}")
-    export.write(path, ranges)
+    export.write(path, ranges, own_rank)
     files[layout.DCP_METADATA] = _sum_of((path / layout.DCP_METADATA).read_bytes())
     sums = "".join(f"{file.sha256}  {name}\n" for name, file in sorted(files.items()))
     layout.write_atomically(path / layout.SUMS, sums.encode())
@@ -127,7 +128,7 @@ def write_part(path: Path, part: CheckpointPart) -> int:
             with contextlib.suppress(OSError):
                 file.unlink()
         raise
-    complete_if_last(path, part.world_size)
+    complete_if_last(path, part.world_size, part.rank)
     return size_bytes
 
 
@@ -185,9 +186,15 @@ class _PartWriter:
         )
         digests = [data_files.content_digest(tensor) for tensor in tensors]
         path = self._path / data_files.file_name(digests)
-        with contextlib.suppress(FileExistsError), open(path, "xb") as file:
-            self.created.append(path)
-            checksum, ranges = data_files.write_tensors(file, tensors)
+        try:
+            with open(path, "xb") as file:
+                self.created.append(path)
+                checksum, ranges = data_files.write_tensors(file, tensors)
+        except OSError as error:
+            # If no other rank has written the file after all, `complete_if_last` fails the save.
+            if not layout.is_lost_race(error):
+                raise
+        else:
             self._written[path.name] = dataclasses.asdict(checksum) | {"ranges": ranges}
         return {
             piece.name: {

@@ -30,6 +30,7 @@ from keepstep.controller.diagnostics.bandwidth import run_link_measurement
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.log_collection import LogCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
+from keepstep.controller.directories import DirectoryMonitor
 from keepstep.controller.exclusions import ExclusionSync
 from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError
 from keepstep.controller.health import HealthMonitor
@@ -126,6 +127,7 @@ class Controller:
         heartbeat_timeout_s: Time without a message after which an agent is reported as missing heartbeats.
         outlived: Whether agents and training continue if this controller crashes, so that another
             controller can resume from the ledger. Otherwise the job ends with the controller.
+        checks_directories: Whether the agents are asked to try the checkpoint and run directories.
     """
 
     def __init__(
@@ -141,6 +143,7 @@ class Controller:
         policy: Policy | None = None,
         succession: FailoverConfig | None = None,
         exclusions_dir: Path | None = None,
+        checks_directories: bool = False,
     ) -> None:
         self.token = token
         self.spec = spec
@@ -171,6 +174,7 @@ class Controller:
             incidents=self.incidents.all,
             agents=self._agent_counts,
             overhead=self.overhead.body,
+            directory_problems=self._directory_problems,
         )
         self._end: act.EndJob | None = None
         self.preemption: PreemptionRunner | None = None  # set if preemption is configured
@@ -193,6 +197,15 @@ class Controller:
         self._incident_collector = IncidentCollector(
             ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, log_line=log_line
         )
+        self._directories: DirectoryMonitor | None = None
+        if checks_directories:
+            self._directories = DirectoryMonitor(
+                run_dir=self.run_dir,
+                ask_all=self._ask_all,
+                nodes=lambda: self.nodes,
+                snapshot=partial(machine.snapshot, 0),
+                log_line=log_line,
+            )
         self._stall_detector = StallDetector(
             ask_all=self._ask_all,
             nodes=lambda: self.nodes,
@@ -231,7 +244,11 @@ class Controller:
             "exclusions": [] if self._exclusions is None else self._exclusions.rows(),
             "node_requests": self.node_requests,
             "overhead": self.overhead.body(),
+            "directory_problems": self._directory_problems(),
         }
+
+    def _directory_problems(self) -> list[dict[str, Any]]:
+        return [] if self._directories is None else self._directories.rows()
 
     @property
     def final_step(self) -> int:
@@ -337,7 +354,7 @@ class Controller:
         """Step the state machine until the job ends, then shut down the agents. Return the exit code."""
         tasks = [
             asyncio.create_task(item.run())
-            for item in (self._heartbeats, self.replicator, self._exclusions)
+            for item in (self._heartbeats, self.replicator, self._directories, self._exclusions)
             if item
         ]
         try:
@@ -430,6 +447,8 @@ class Controller:
     def _apply(self, event: evt.Event) -> list[act.Action]:
         if isinstance(event, evt.AgentJoined) and event.node in self._links:
             self._links[event.node].muted = False
+            if self._directories is not None:
+                self._directories.on_joined(event.node)
         now_s = clock.running_s()
         was_stopping = self._machine.is_cut_short()
         actions = self._machine.step(event, now_s)

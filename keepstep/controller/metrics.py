@@ -24,6 +24,7 @@ from prometheus_client.registry import Collector
 from keepstep import __version__, clock
 from keepstep.core import actions as act
 from keepstep.core import events as evt
+from keepstep.core.directories import CHECKPOINT_DIRECTORY, RUN_DIRECTORY
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
 from keepstep.ledger.incidents import PHASES, resumed_inexactly
 
@@ -70,6 +71,18 @@ def checkpoint_metrics(snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         "Committed steps that those resumes and rollbacks lost.",
         found.get("steps_lost", 0),
     )
+
+
+def _directory_metric(problems: Iterable[Mapping[str, Any]]) -> Metric:
+    counts = Counter(problem["directory"] for problem in problems)
+    metric = GaugeMetricFamily(
+        "keepstep_directory_problems",
+        "Problems that the nodes have found by trying the checkpoint or run directory.",
+        labels=["directory"],
+    )
+    for directory in (CHECKPOINT_DIRECTORY, RUN_DIRECTORY):
+        metric.add_metric([directory], counts[directory])
+    return metric
 
 
 class EventCounters:
@@ -122,11 +135,13 @@ class JobMetrics:
         agents: Callable[[], tuple[int, int]],
         webhook: Callable[[], Mapping[str, int]] = dict,
         overhead: Callable[[], Mapping[str, Any] | None] = lambda: None,
+        directory_problems: Callable[[], Iterable[Mapping[str, Any]]] = tuple,
     ) -> None:
         self._job, self._mode = job, mode
         self._counters, self._ledger = counters, ledger
         self._snapshot, self._incidents, self._agents = snapshot, incidents, agents
         self._overhead = overhead
+        self._directory_problems = directory_problems
         self.webhook = webhook
         self.network: Callable[[], Iterable[Metric]] = tuple  # replaced if the fleet monitor is on
         self._registry = CollectorRegistry()
@@ -145,6 +160,7 @@ class JobMetrics:
         yield from _mirror_metrics(snapshot["mirrors"])
         yield from _incident_metrics(list(self._incidents()), snapshot)
         yield from checkpoint_metrics(snapshot)
+        yield _directory_metric(self._directory_problems())
         yield from self._controller_metrics(snapshot)
         yield from self.network()
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.client.views.status import ending_lines, protection_line, risk_lines, shown_state
+from keepstep.client.views.status import (
+    directory_lines,
+    ending_lines,
+    protection_line,
+    risk_lines,
+    shown_state,
+)
 from keepstep.core.replicas.summary import replica_line
 from keepstep.dashboard.follower import JobStatus
 
@@ -23,10 +29,10 @@ def _judge(snapshot: JobStatus, replicas: Mapping[str, Any] | None) -> tuple[str
     if snapshot.connection == "down":
         return "unknown", "Controller not responding", ["no failure is recovered while it is down"]
     if off := protection_line(status):
-        return "off", "Not protected", [off]
+        return "off", "Not protected", [off, *directory_lines(status)]
     if status["generation"] is None or status["state"] == "setup":
         waiting = [f"waiting for {status['waiting_for']}"] if status["waiting_for"] else []
-        return "unknown", "Starting", waiting or ["training has not begun"]
+        return "unknown", "Starting", (waiting or ["training has not begun"]) + directory_lines(status)
     risks = risk_lines(status)
     if replicas is not None and replicas["complete"]:
         line, level = replica_line(replicas)

@@ -217,6 +217,7 @@ class _Job:
             workers_may_outlive=options.workers_may_outlive,
             policy=options.policy,
             exclusions_dir=options.exclusions_dir,
+            checks_directories=True,
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
         )
         self._host = ControllerHost(

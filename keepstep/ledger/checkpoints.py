@@ -136,7 +136,7 @@ def describe_checkpoint(path: Path) -> ListedCheckpoint:
 def _directories(directory: Path, run: str | None) -> list[Path]:
     """Return the subdirectories, except links to one of them and, with `run`, those of other running jobs."""
     try:
-        names = os.listdir(directory)
+        names = [name for name in os.listdir(directory) if not layout.is_trial(name)]
     except FileNotFoundError:
         return []
     others = [] if run is None else other_runs(directory, run)
@@ -228,21 +228,30 @@ def discard_incomplete(directory: Path, *, run: str = "") -> None:
 
 
 class Hold:
-    """Marks a run as running, until it is closed or its process exits. Several agents may hold one run."""
+    """Marks a run as running, until it is closed or its process exits. Several agents may hold one run.
+
+    Attributes:
+        is_locked: False on a file system without locks, where the run is not protected from others.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
+        self.is_locked = False
         while True:
             self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
-            with contextlib.suppress(OSError):  # without locks, the run is not protected from others
+            with contextlib.suppress(OSError):
                 fcntl.flock(self._descriptor, fcntl.LOCK_SH)
+                self.is_locked = True
             if os.fstat(self._descriptor).st_nlink:
                 return
             os.close(self._descriptor)  # it was removed as stale before it was locked
 
     def close(self) -> None:
         if self._descriptor >= 0:
-            os.close(self._descriptor)
+            with contextlib.suppress(OSError):
+                os.close(self._descriptor)
+                if not self.is_locked:
+                    self._file.unlink()
             self._descriptor = -1
             _is_held(self._file)
 

@@ -230,6 +230,7 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         "deputies": [],
         "restarts": None,
         "ledger_lost": None,
+        "directory_problems": [],
         "unkept_ranks": [],
         "mirrors": None,
         "protection": None,

@@ -15,9 +15,9 @@ import pytest
 
 from keepstep.checkpoint.manifest import TRANSPARENT
 from keepstep.checkpoint.reader import PartReader
+from keepstep.checkpoint.signing import SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, IdentityObserver
-from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.process.launch import Invocation
 from tests.compat import checkpoints
 from tests.compat.interface import cli, unpack

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.client.queues import ENDED, REQUEUED
 from keepstep.client.views.incident import format_outcome, span
 from keepstep.client.views.node_pool import node_request_lines, restricted_node_lines
+from keepstep.core.directories import problem_line
 from keepstep.core.origin import (
     ADD_NODE_ADVICE,
     SUBMIT_KUBERNETES,
@@ -68,6 +69,12 @@ def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:
     elif found["last_error"]:
         lines.append(f"the last save failed: {found['last_error']}")
     return lines
+
+
+def directory_lines(status: Mapping[str, Any]) -> list[str]:
+    """Describe the problems of the checkpoint and run directories."""
+    rows = status.get("directory_problems") or ()
+    return [problem_line(row["directory"], row["nodes"], row["reason"]) for row in rows]
 
 
 def overhead_lines(overhead: Mapping[str, Any] | None) -> list[str]:
@@ -239,7 +246,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(mode)
     lines += status.get("notices") or ()
     lines += overhead_lines(status.get("overhead"))
-    lines += checkpoint_lines(status)
+    lines += checkpoint_lines(status) + directory_lines(status)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(status))
@@ -271,6 +278,7 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
     lines += status.get("notices") or ()
+    lines += directory_lines(status)
     if status["ledger_lost"]:
         lines.append("ledger entries could not be written: a controller could not resume the job from it")
     return lines

@@ -116,6 +116,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "observe": state.config.observe,
         "protection_mode": members.launch.mode or None,
         "checkpoints": checkpoint_status(state),
+        "checkpoint_node": state.checkpoints.node,
         "verification": _verification(state),
         "notices": list(state.verification.notices),
         "protection": {

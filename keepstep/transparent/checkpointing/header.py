@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.checkpoint.signing import UntrustedError
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
-from keepstep.transparent.checkpointing.signing import UntrustedError
 
 HEADER, RECORD, VALUES = "header", "record", "values"  # names of blobs
 CLOCKS = "clocks"  # the key of the snapshot's `ClockReading` in `contents`

@@ -11,11 +11,11 @@ from typing import Any
 from keepstep.checkpoint.export import NOTES, ExportNotes
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError
 from keepstep.checkpoint.pieces import Piece
+from keepstep.checkpoint.signing import UntrustedError, signing_key
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
-from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensors
 from keepstep.transparent.tensors.storages import pages
@@ -40,7 +40,7 @@ class StagedRank:
     def part(self, directory: Path) -> CheckpointPart:
         """Sign the snapshot with the key of the checkpoint `directory`. Raises CheckpointError or OSError."""
         try:
-            key = signing_key(directory, create=True)
+            key = signing_key(directory)
         except UntrustedError as error:
             raise CheckpointError(str(error)) from None
         # The header has the identity too, with the secrets among the arguments concealed.

@@ -18,6 +18,7 @@ from keepstep import clock
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
+from keepstep.checkpoint.signing import UntrustedError, signing_key
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import CheckpointRejected
 from keepstep.core.types import Generation, OwnSavesSince
@@ -29,7 +30,6 @@ from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.changed_inputs import InputComparison
 from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.own_checkpoints import UPDATES, OwnCheckpointCheck
-from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.process import clocks, launch
 from keepstep.transparent.sandbox.history import History, agent_start_ns
 from keepstep.transparent.sandbox.inputs.record import InputRecord

@@ -63,11 +63,13 @@ def is_mirrored(job):
 def stall_next_save(job):
     """Wait until a save is stuck with all its parts written, and return its directory. It saves every 3 steps."""
     saved = job.until(lambda: job.status() and job.notes("saved"))[0]
+    world_size = job.status()["world_size"]
     stalled = []
     for step in range(120, saved["step"], -3):
         name = saved["name"].replace(f"{saved['step']:09d}", f"{step:09d}", 1)
         layout.create(prepared := job.folder / name)
-        os.mkfifo(prepared / f"{layout.DCP_METADATA}.tmp")  # the last rank blocks when it opens this
+        for rank in range(world_size):
+            os.mkfifo(prepared / layout.metadata_draft(rank))  # the last rank blocks when it opens this
         with contextlib.suppress(OSError):  # that save has begun
             stalled.append(prepared.rename(job.checkpoints / name))
     return job.until(lambda: [path for path in stalled if (path / layout.DCP_METADATA_CLAIM).exists()])[0]

@@ -45,6 +45,11 @@ def judged(replicas: Any = None, **changes: Any) -> dict[str, Any]:
             "degraded",
             "no drill yet",
         ),
+        (
+            {"directory_problems": [{"directory": "run", "nodes": ["n"], "reason": "full"}]},
+            "degraded",
+            "on n, full",
+        ),
         ({"ledger_lost": True}, "degraded", "ledger"),
         ({"exit_code": 1, "reason": "it raised"}, "ended", "it raised"),
     ],

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.checkpoint.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, create_key, signing_key
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.identity import (
@@ -19,7 +20,6 @@ from keepstep.transparent.checkpointing.identity import (
     ScriptIdentity,
     explain,
 )
-from keepstep.transparent.checkpointing.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.process.launch import Invocation
 
 ARGUMENTS = ("--lr", "0.1", "--config=run.yaml", "--results", "out.json")
@@ -56,6 +56,11 @@ def observe(
     return observer
 
 
+def created_key(directory: Path) -> bytes:
+    create_key(directory)
+    return signing_key(directory)
+
+
 def changes(observer: IdentityObserver, saved: ScriptIdentity) -> list[str]:
     return [change.text for change in observer.changes(saved)]
 
@@ -87,6 +92,37 @@ def test_only_edits_beyond_comments_need_the_flag(project: Path, monkeypatch: py
     assert observe(project).changes(saved, with_changes=True) == []
     (project / "layers.py").write_text("def")
     assert observe(project).changes(saved, with_changes=True)[0].text.endswith("does not compile")
+
+
+@pytest.mark.parametrize("keeps_old_file", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "resumes", "resumes_with_flag"),
+    [
+        ("import a\na.train()", "import a\na.train()", True, True),
+        ("import a\na.train('tmp1')", "import a\na.train('tmp2')", False, True),
+        ("train(__file__)", "train(__file__)", False, True),
+        ("import a\na.train()", "import a\nimport b\nb.distill(a)", False, False),
+    ],
+)
+def test_renamed_script_is_judged_by_its_contents(
+    project, old, new, resumes, resumes_with_flag, keeps_old_file
+):
+    (project / "train.py").write_text(old)
+    saved = observe(project).identity()
+    if not keeps_old_file:
+        (project / "train.py").unlink()
+    (project / "new.py").write_text(new)
+    observer = observe(project, "new.py")
+    assert (not observer.changes(saved)) == resumes
+    assert (not observer.changes(saved, with_changes=True)) == resumes_with_flag
+    assert [edit.new.text.decode() for edit in observer.edits(saved).values()] == [new] * (old != new)
+
+
+def test_renamed_script_hides_no_other_change(project: Path) -> None:
+    saved = observe(project).identity()
+    (project / "train.py").rename(project / "new.py")
+    (project / "layers.py").write_text("edited")
+    assert changes(observe(project, "new.py"), saved) == [f"{project}/layers.py has changed"]
 
 
 def test_each_change_is_named(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,8 +166,8 @@ def test_pauses_are_the_times_since_the_save_at_which_no_job_ran(
 
 
 def test_header_needs_the_key_of_its_directory(project: Path, tmp_path: Path) -> None:
-    key = signing_key(project, create=True)
-    assert key == signing_key(project, create=True) != signing_key(tmp_path, create=True)
+    key = created_key(project)
+    assert key == created_key(project) != created_key(tmp_path)
     header = headers.CheckpointHeader(
         rank=0,
         step=5,
@@ -159,7 +195,7 @@ def test_header_needs_the_key_of_its_directory(project: Path, tmp_path: Path) ->
 def test_key_that_others_can_access_is_rejected(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UntrustedError, match="is missing"):
         signing_key(project)
-    key = signing_key(project, create=True)
+    key = created_key(project)
     (project / KEY_FILE).chmod(0o640)
     with pytest.raises(UntrustedError, match="chmod 600"):
         signing_key(project)
@@ -172,7 +208,7 @@ def test_key_that_others_can_access_is_rejected(project: Path, monkeypatch: pyte
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_key_of_another_user_is_rejected(project: Path) -> None:
-    signing_key(project, create=True)
+    created_key(project)
     os.chown(project / KEY_FILE, 12345, 12345)
     with pytest.raises(UntrustedError, match="belongs to user 12345"):
         signing_key(project)

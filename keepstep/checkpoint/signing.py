@@ -12,11 +12,13 @@ import os
 import secrets
 import stat
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.checkpoint import layout
+from keepstep.core.directories import SECRET_VARIABLE as SECRET_VARIABLE
 from keepstep.errors import KeepstepError
 
-SECRET_VARIABLE = "KEEPSTEP_CHECKPOINT_SECRET"
 KEY_FILE = "signing-key"
 _KEY_BYTES = 32
 _MIN_SECRET_CHARS = 16
@@ -27,17 +29,15 @@ class UntrustedError(KeepstepError):
     """There is no key that could show who wrote a snapshot, or it is not the one that signed it."""
 
 
-def signing_key(directory: Path, *, create: bool = False) -> bytes:
+def signing_key(directory: Path, environ: Mapping[str, str] = os.environ) -> bytes:
     """Return the key for the checkpoints in `directory`. Raises UntrustedError or OSError."""
-    if secret := os.environ.get(SECRET_VARIABLE):
+    if secret := environ.get(SECRET_VARIABLE):
         if len(secret) < _MIN_SECRET_CHARS:
             raise UntrustedError(
                 f"{SECRET_VARIABLE} is too short: it needs at least {_MIN_SECRET_CHARS} characters"
             )
         return hmac.digest(os.fsencode(secret), b"checkpoint", "sha256")
     path = directory / KEY_FILE
-    if create and not os.path.lexists(path):
-        _create(path)
     if not os.path.lexists(path):
         raise UntrustedError(
             f"{path} is missing. Copy it with the checkpoints, or set {SECRET_VARIABLE} as the job that saved them did"
@@ -53,18 +53,17 @@ def signing_key(directory: Path, *, create: bool = False) -> bytes:
     return key
 
 
-def _create(path: Path) -> None:
-    """All ranks may do this at once. One key wins, and it is complete when it appears."""
-    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{KEY_FILE}-") as file:
-        file.write(secrets.token_bytes(_KEY_BYTES))
-        file.flush()
-        os.fsync(file.fileno())
-        try:
-            os.link(file.name, path)
-        except FileExistsError:
-            pass
-        except OSError as error:
-            raise UntrustedError(f"cannot create {path}: {error.strerror}. {_USE_SECRET}") from None
+def create_key(directory: Path) -> None:
+    """Create the key file, unless it exists. Only one agent of a job calls this. Raises OSError."""
+    path = directory / KEY_FILE
+    with contextlib.suppress(FileNotFoundError):
+        # NFS may have cached an earlier size, which opening the file refreshes.
+        if not stat.S_ISREG((found := path.lstat()).st_mode) or found.st_size or path.read_bytes():
+            return
+        path.unlink()  # a crash or a full disk has left it empty, so it has signed nothing
+    # A rename would replace a key whose absence this node has cached.
+    with contextlib.suppress(FileExistsError):
+        layout.create_private(path, secrets.token_bytes(_KEY_BYTES))
 
 
 def _check_private(path: Path, found: os.stat_result) -> None:
