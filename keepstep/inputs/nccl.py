@@ -8,7 +8,10 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.inputs.mounts import MountGuard
+
 SYSTEM_FILE = Path("/etc/nccl.conf")
+_GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd")
 _MAX_FILE_CHARS = 1 << 20
 
 
@@ -21,10 +24,15 @@ def nccl_settings(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
 
 def nccl_file_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in NCCL's files. The user's file overrides the system's."""
-    home = environ.get("HOME") or os.path.expanduser("~")
     settings: dict[str, str] = {}
-    for path in (environ.get("NCCL_CONF_FILE") or f"{home}/.nccl.conf", SYSTEM_FILE):
+    for path in filter(None, (environ.get("NCCL_CONF_FILE") or _file_in_home(environ), SYSTEM_FILE)):
         with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
             for name, value in re.findall(r"^(NCCL_\w+)=(.*)", file.read(_MAX_FILE_CHARS), re.MULTILINE):
                 settings.setdefault(name, value)
     return settings
+
+
+def _file_in_home(environ: Mapping[str, str]) -> str | None:
+    """With GPUs, NCCL reads this file itself. Without them, the job may not use the home directory's server."""
+    path = os.path.join(environ.get("HOME") or os.path.expanduser("~"), ".nccl.conf")
+    return path if any(map(os.path.exists, _GPU_DEVICES)) else MountGuard().resolve(path)

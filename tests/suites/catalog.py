@@ -26,12 +26,11 @@ class Place(enum.StrEnum):
     SETUP = "setup"
     STEPS = "steps"
     REPLACED = "replaced"
-    OVERLAY = "overlay"  # an idle spare, with this mechanism of the sandbox
-    REDIRECT = "redirect"
+    SPARE = "spare"  # an idle one, in its sandbox
 
 
 IN_RANK = (Place.SETUP, Place.STEPS, Place.REPLACED)
-IN_SPARE = (Place.OVERLAY, Place.REDIRECT)
+IN_SPARE = (Place.SPARE,)
 
 
 @dataclass(frozen=True)
@@ -72,12 +71,6 @@ ACCEPTED = (
         "a warm-up writes no bytecode, so the tests of that skip themselves",
     ),
     AcceptedDifference(
-        "test_chown_without_permission|POSIXProcessTestCase.test_(user|group)$",
-        (Place.REPLACED, Place.OVERLAY),
-        "in an overlay's user namespace, other users and groups give EINVAL instead of EPERM",
-        is_run=False,
-    ),
-    AcceptedDifference(
         "test_socket:(CreateServerFunctional|.*testSourceAddress)",
         IN_SPARE,
         "a spare waits for its rank before it binds a fixed port",
@@ -106,14 +99,13 @@ ACCEPTED = (
     ),
     AcceptedDifference(
         "test_os:(TestDirEntry|TestScandir)|test_copytree_(arg_types_of_ignore|named_pipe)|test_factory_database_arg",
-        (Place.REDIRECT,),
+        IN_SPARE,
         "what the warm-up has written is elsewhere, and a listing of it only imitates os.DirEntry",
     ),
     AcceptedDifference(
-        "test_os:SpawnTests|test_fileio:C|test_is_socket_true|TestUnixDomain|test_open_uri_readonly"
-        "|test_gzip:.*compress_infile_outfile",
-        (Place.REDIRECT,),
-        "os.exec*, a Python child's reads, _io.FileIO, Unix sockets and SQLite's read-only URIs use the real files",
+        "test_fileio:C|TestUnixDomain",
+        IN_SPARE,
+        "_io.FileIO and most Unix sockets use the real files",
         is_run=False,
     ),
 )

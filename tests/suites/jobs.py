@@ -35,8 +35,7 @@ _PATCHES = {
     Place.SETUP: "setup",
     Place.STEPS: "journal",
     Place.REPLACED: "journal",
-    Place.OVERLAY: "sandbox",
-    Place.REDIRECT: "sandbox",
+    Place.SPARE: "sandbox",
 }
 
 
@@ -227,7 +226,6 @@ class SuiteJob:
             # Ranks wait for their orders without any sign of progress.
             launcher = [*KEEPSTEP, "run", "--hang-timeout=0", f"--log-dir={self.folder}/run"]
         if self._in_spare:
-            environment["KEEPSTEP_SANDBOX"] = self._place.value
             launcher += ["--spares=1", "--drill-interval=0"]
         script = str(Path(__file__).with_name("rank.py"))
         command = [*launcher, f"--nproc-per-node={self._suite.ranks}", script, json.dumps(plan)]

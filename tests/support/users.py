@@ -162,7 +162,7 @@ def _expose(mounts: Mapping[Path, Path]) -> None:
             _call("mount", "tmpfs", parent, "tmpfs", 0, "mode=755")
     for folder, source in sorted(sources.items()):
         folder.mkdir(parents=True, exist_ok=True)
-        # An enclosing mount may show it already. A sandbox needs an overlay for every sibling of a mount point.
+        # An enclosing mount may show it already.
         if not os.path.samestat(folder.stat(), os.fstat(source)):
             _call("mount", f"/proc/self/fd/{source}", folder, None, _BIND, None)
         os.close(source)

@@ -136,7 +136,7 @@ def job() -> Iterator[IsolatedJob]:
             print(log, log.read_text())
 
 
-@pytest.mark.parametrize(("layout", "sandbox"), [("ddp", "overlay"), ("fsdp", "redirect")])
+@pytest.mark.parametrize(("layout", "sandbox"), [("ddp", "auto"), ("fsdp", "redirect")])
 def test_failure_right_after_a_cleanup_costs_no_step(job: IsolatedJob, layout: str, sandbox: str) -> None:
     job.environment["KEEPSTEP_SANDBOX"] = sandbox
     job.start("--nproc-per-node", "2", "--spares", "1", SCRIPT, layout)

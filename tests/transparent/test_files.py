@@ -30,12 +30,13 @@ OWN_FILES = JobDescription(
 
 
 @pytest.mark.parametrize(
-    "mechanism", ["overlay", "redirect", pytest.param("overlay", id="overlay-root", marks=pytest.mark.root)]
+    "mechanism", ["auto", "redirect", pytest.param("auto", id="auto-root", marks=pytest.mark.root)]
 )
 def test_script_that_manages_its_own_files(tmp_path, mechanism):
-    baseline = shared_baseline(tmp_path / "baseline", OWN_FILES)
+    job = dataclasses.replace(OWN_FILES, arguments=["native"] if mechanism == "auto" else [])
+    baseline = shared_baseline(tmp_path / "baseline", job)
     plan = [Kill(3, ranks=(0,)), Kill(9, at="saving", ranks=(0,)), Kill(17), Kill(22, ranks=(0,))]
-    job = dataclasses.replace(OWN_FILES, environment={"KEEPSTEP_SANDBOX": mechanism})
+    job = dataclasses.replace(job, environment={"KEEPSTEP_SANDBOX": mechanism})
     outcome = run_protected(tmp_path / "job", job, plan)
     assert_equivalent(baseline, outcome)
     (log,) = outcome.outputs.glob("out/train-*.log")

@@ -1,4 +1,4 @@
-"""Contains the programs that the warm-up starts: their files where there is no overlay, and their connections.
+"""Contains the programs that the warm-up starts: their files and their connections.
 
 A seccomp filter binds only the thread that installs it and that thread's children. So programs are started
 from a thread of their own, and the script's threads stay unrestricted. The filter hands file system calls to
@@ -46,7 +46,6 @@ _SYS_OPENAT2 = 437
 class _Intercepted:
     """The system calls that a filter hands over."""
 
-    writes: bool
     reads: bool
     network: bool
 
@@ -55,13 +54,13 @@ class Children:
     """Patches the functions that start programs.
 
     Args:
-        warn: Called once if the programs cannot be contained.
+        warn: Called once if the filter cannot be installed.
 
     Attributes:
         exempt_threads: The threads whose programs are not contained.
     """
 
-    def __init__(self, view: View, patches: Patches, warn: Callable[[str], None]) -> None:
+    def __init__(self, view: View, patches: Patches, warn: Callable[[OSError], None]) -> None:
         self._view, self._patches, self._warn = view, patches, warn
         self._starters: dict[tuple[int, _Intercepted], _Starter | None] = {}
         self.exempt_threads: set[int] = set()
@@ -70,19 +69,19 @@ class Children:
         for name in ("posix_spawn", "posix_spawnp"):
             patches.function(os, name, self._spawn)
         # These versions hold the GIL during vfork, which would block the answers.
-        if sys.version_info < (3, 11, 5) and view.overlay is None:
+        if sys.version_info < (3, 11, 5):
             subprocess._USE_VFORK = False  # type: ignore[misc]
 
     def _fork_exec(
         self, original: Any, words: Any, programs: Any, close: Any, keep: Any, cwd: Any, *rest: Any
     ) -> Any:
-        if cwd is not None and self._view.overlay is None:
+        if cwd is not None:
             cwd = self._view.find(os.fsdecode(cwd)).location
         return self._start(functools.partial(original, words, programs, close, keep, cwd, *rest), words)
 
     def _spawn(self, original: Any, path: Any, words: Any, /, *args: Any, **kwargs: Any) -> Any:
         with contextlib.ExitStack() as files:
-            if self._view.overlay is None and kwargs.get("file_actions"):
+            if kwargs.get("file_actions"):
                 kwargs["file_actions"] = [_opened_here(action, files) for action in kwargs["file_actions"]]
             return self._start(functools.partial(original, path, words, *args, **kwargs), [path, *words[1:]])
 
@@ -93,26 +92,19 @@ class Children:
         if _thread.get_ident() in self.exempt_threads or not command:
             return start()
         words = [os.fsdecode(word) for word in command]
-        redirects = self._view.overlay is None
         # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
         is_python = os.path.basename(words[0].partition(" ")[0]).startswith("python")
         intercepted = _Intercepted(
-            writes=redirects,
-            reads=redirects and not is_python,
+            reads=not is_python,
             network=guard.watches_program(["sh", "-c", *words] if is_system else words),
         )
-        if not intercepted.writes and not intercepted.network:
-            return start()
         key = (os.getpid(), intercepted)
         if key not in self._starters:
             try:
                 self._starters[key] = _Starter(self._view, self._patches, intercepted)
             except OSError as error:
                 if None not in self._starters.values():
-                    effect = (
-                        "change the job's files and contact services" if redirects else "contact services"
-                    )
-                    self._warn(f"programs that the warm-up starts can {effect}: {error}")
+                    self._warn(error)
                 self._starters[key] = None
         if (starter := self._starters[key]) is None:
             return start()
@@ -214,15 +206,17 @@ def _install_filter(intercepted: _Intercepted) -> int:
     assert syscalls.ARCHITECTURE is not None
     identifier, seccomp, numbers = syscalls.ARCHITECTURE
     allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
-    code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, identifier), allow, (_LOAD, 0, 0, 0)]
+    code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, identifier), allow]
+    code += [(_LOAD, 0, 0, 16), (_JUMP_IF_EQUAL, 0, 1, kernel.UNFILTERED & 0xFFFFFFFF), allow]
+    code += [(_JUMP_IF_EQUAL, 0, 3, kernel.FILTER_PROBE & 0xFFFFFFFF), (_LOAD, 0, 0, 0)]
+    code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CLOSE), (_RETURN, 0, 0, _FAIL), (_LOAD, 0, 0, 0)]  # with error 0
     if intercepted.network:
         code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CONNECT), notify]
         address_length_offset = 16 + 8 * 5  # the length is 0 on a connected socket
         code += [(_JUMP_IF_EQUAL, 0, 4, syscalls.SEND_TO), (_LOAD, 0, 0, address_length_offset)]
         code += [(_JUMP_IF_EQUAL, 1, 0, 0), notify, allow]
-    if intercepted.writes:
-        code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
-    for number, name in numbers.items() if intercepted.writes else ():
+    code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
+    for number, name in numbers.items():
         if not intercepted.reads and name in ("open", "openat"):
             flags_offset = 16 + 8 * (1 if name == "open" else 2)
             code += [(_JUMP_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, flags_offset)]

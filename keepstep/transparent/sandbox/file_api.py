@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _io
 import builtins
 import contextlib
 import functools
@@ -21,6 +22,7 @@ from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
+_METADATA = ("chmod", "chown", "utime", "setxattr", "removexattr")
 _OPENER_POSITIONS = {"open": 6, "FileIO": 2}  # after the first argument
 # Python 3.11 still takes these as paths, although `os.fspath` does not.
 _BUFFER_TYPES = (bytearray, memoryview) if sys.version_info < (3, 12) else ()
@@ -55,13 +57,15 @@ class FileApi:
         handlers |= dict.fromkeys(("chdir", "statvfs", "getxattr", "listxattr"), self._read)
         handlers |= dict.fromkeys(("remove", "unlink"), functools.partial(self._remove, directory=False))
         handlers |= dict.fromkeys(("mkfifo", "mknod"), self._create)
-        handlers |= dict.fromkeys(("chmod", "chown", "utime", "setxattr", "removexattr"), self._metadata)
+        handlers |= dict.fromkeys(_METADATA, self._metadata)
         handlers["lchown"] = functools.partial(self._metadata, follow=False)
         for name, handler in handlers.items():
             handler = functools.partial(_with_path, handler)
             patches.function(
                 os, name, functools.partial(self._unless_library, handler) if name in _READS else handler
             )
+        for name in ("fchmod", "fchown", *_METADATA):
+            patches.function(os, name, self._unless_jobs_descriptor)
         for name, handler in (("rename", self._rename), ("replace", self._rename), ("link", self._link)):
             patches.function(os, name, functools.partial(self._with_two_paths, handler))
         patches.function(os, "symlink", self._symlink)
@@ -70,6 +74,7 @@ class FileApi:
             patches.function(os, name, self._getcwd)
         patches.function(builtins, "open", self._open)
         patches.function(io, "FileIO", self._open)
+        patches.assign(io.FileIO, "__mro_entries__", lambda bases: (_FileIOBase,))
         patches.function(tempfile, "mkdtemp", self._mkdtemp)
         patches.function(tempfile, "_sanitize_params", self._temporary_place)
 
@@ -97,7 +102,7 @@ class FileApi:
         position = _OPENER_POSITIONS[original.__name__]
         # An opener keeps the file object's name. The script's own opener calls os.open itself.
         if len(args) <= position and kwargs.get("opener") is None:
-            kwargs["opener"] = lambda path, flags: os.open(path, flags, 0o666)
+            kwargs["opener"] = _opener
         opened = original(file, *args, **kwargs)
         self.files.add(opened)
         return opened
@@ -130,7 +135,7 @@ class FileApi:
 
     def keep_new_directories(self) -> list[str]:
         """Treat the created directories that the job lacks like the temporary ones, and return them."""
-        new = [path for path in self._created_directories if paths.status(self._view.real(path)) is None]
+        new = [path for path in self._created_directories if paths.status(path) is None]
         self.temporary_directories += new
         return new
 
@@ -155,6 +160,12 @@ class FileApi:
     def _metadata(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> None:
         if (location := self._view.for_metadata(self._find(path, options, follow))) is not None:
             original(location, *args, **options)
+
+    def _unless_jobs_descriptor(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
+        """A file that is open for reading is the real one."""
+        descriptor = args[0] if args else kwargs.get("fd", kwargs.get("path"))
+        if not isinstance(descriptor, int) or not self._view.is_jobs_file(f"/proc/self/fd/{descriptor}"):
+            original(*args, **kwargs)
 
     def _symlink(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
         with named(dst):
@@ -233,6 +244,17 @@ class FileApi:
             with contextlib.suppress(Exception):
                 if file.writable():  # a flush would disturb the position of a text file that is being read
                     file.flush()
+
+
+def _opener(path: Any, flags: int) -> int:
+    return os.open(path, flags, 0o666)
+
+
+class _FileIOBase(_io.FileIO):
+    """The base of a warm-up's subclasses of `io.FileIO`, which itself cannot be patched."""
+
+    def __init__(self, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None) -> None:
+        super().__init__(file, mode, closefd, opener or _opener)
 
 
 def _with_path(handler: Handler, original: Any, /, path: Any = None, *args: Any, **kwargs: Any) -> Any:

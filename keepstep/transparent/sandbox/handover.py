@@ -44,15 +44,13 @@ class Handover:
                     continue
                 found, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
                 # A reader keeps its file: a change of contents under it would be worse than old contents.
-                written = (
-                    stat.S_ISREG(found.st_mode) and flags & os.O_ACCMODE and self._view.has_written(entry)
-                )
+                written = stat.S_ISREG(found.st_mode) and flags & os.O_ACCMODE and entry.private
                 if written or (stat.S_ISDIR(found.st_mode) and not flags & os.O_PATH):
                     yield descriptor, entry.path, found
 
     def _find_maps(self) -> Iterator[Map]:
         for mapping in writable_maps():
-            if (entry := self._sandboxed(mapping.path)) is not None and self._view.has_written(entry):
+            if (entry := self._sandboxed(mapping.path)) is not None and entry.private:
                 yield mapping._replace(path=entry.path)
 
     def keep(self, folders: Iterable[str]) -> None:
@@ -62,7 +60,7 @@ class Handover:
                 self._copy_out(self._view.find(folder))
 
     def _copy_out(self, entry: ShadowEntry) -> None:
-        real = self._view.real(entry.path)
+        real = entry.path
         mode = posix.lstat(entry.location).st_mode
         if stat.S_ISDIR(mode):
             paths.make_directories(real)
@@ -110,6 +108,28 @@ class Handover:
             same_job = (log for log in logs if paths.within(log, hiding.start_directory))
             logs = [log for log in same_job if _DIGIT.sub("0", log) == _DIGIT.sub("0", path)]
         return logs[0] if len(logs) == 1 else None
+
+
+def real_files_being_written(view: View) -> set[str]:
+    """Return the job's files that this process has open for writing. The sandbox itself opens none."""
+    # NCCL's log is meant to be real. Its name has placeholders such as %p.
+    nccl_log = os.path.basename(os.environ.get("NCCL_DEBUG_FILE", ""))
+    nccl_pattern = re.sub("%.", ".*", re.escape(nccl_log))
+    written = set()
+    for descriptor in posix.listdir("/proc/self/fd"):
+        link = f"/proc/self/fd/{descriptor}"
+        with contextlib.suppress(OSError):  # closed meanwhile
+            path = posix.readlink(link)
+            is_written = path.startswith("/") and posix.lstat(link).st_mode & stat.S_IWUSR
+            if (
+                not is_written
+                or path.startswith("/dev/")
+                or re.fullmatch(nccl_pattern, os.path.basename(path))
+            ):
+                continue
+            if view.is_jobs_file(link) and stat.S_ISREG(posix.stat(link).st_mode):
+                written.add(path)
+    return written
 
 
 def _reopen(descriptor: int, path: str, found: os.stat_result, *, create: bool) -> None:

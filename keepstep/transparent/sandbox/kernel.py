@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import os
 import struct
-from collections.abc import Iterator
 
-CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
-MS_REMOUNT, MS_BIND, MS_REC, MS_UNBINDABLE, MS_SLAVE = 0x20, 0x1000, 0x4000, 1 << 17, 1 << 19
-MNT_DETACH = 2
 AT_FDCWD, AT_SYMLINK_NOFOLLOW, AT_REMOVEDIR = -100, 0x100, 0x200
-CAP_SYS_ADMIN = 1 << 21
+# Two invalid descriptors. A call with the first as its directory passes the sandbox's seccomp filter, and the kernel
+# ignores it beside an absolute path. Closing the second succeeds if that filter is present.
+UNFILTERED = -0x6B01
+FILTER_PROBE = -0x6B02
 
-_AT_RECURSIVE, _SYS_MOUNT_SETATTR, _MOUNT_ATTR_RDONLY = 0x8000, 442, 1
 _STATX_BTIME, _STATX_BTIME_OFFSET = 0x800, 80
-_CAPABILITY_VERSION = 0x20080522
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -42,17 +38,10 @@ def error(code: int, path: str | None = None) -> OSError:
     return OSError(code, os.strerror(code), path)
 
 
-def mount(
-    source: str, target: str, kind: str | None = None, flags: int = 0, options: str | None = None
-) -> None:
-    """Call mount(2)."""
-    call("mount", source, target, kind, flags, options)
-
-
-def make_read_only(target: str) -> None:
-    """Make a mount and those under it read-only. Needs Linux 5.12."""
-    attributes = struct.pack("4Q", _MOUNT_ATTR_RDONLY, 0, 0, 0)
-    call("syscall", _SYS_MOUNT_SETATTR, AT_FDCWD, target, _AT_RECURSIVE, attributes, len(attributes))
+def keep_originals(*names: str) -> None:
+    """Look these functions up before the hooks of `libc/` are loaded. ctypes remembers them."""
+    for name in names:
+        getattr(libc, name, None)
 
 
 def birth_time_ns(path: str, *, follow: bool = False) -> int | None:
@@ -66,30 +55,3 @@ def birth_time_ns(path: str, *, follow: bool = False) -> int | None:
         return None
     seconds, nanoseconds = struct.unpack_from("qI", status, _STATX_BTIME_OFFSET)
     return int(seconds * 10**9 + nanoseconds) or None
-
-
-def capabilities() -> tuple[int, int]:
-    """Return the calling thread's effective and permitted capabilities."""
-    data = (ctypes.c_uint32 * 6)()
-    call("capget", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), data)
-    return data[0] | data[3] << 32, data[1] | data[4] << 32
-
-
-def set_capabilities(effective: int, permitted: int) -> None:
-    """Set the calling thread's capabilities."""
-    data = (ctypes.c_uint32 * 6)(effective, permitted, 0, effective >> 32, permitted >> 32, 0)
-    call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), data)
-
-
-@contextlib.contextmanager
-def privileged() -> Iterator[None]:
-    """Make the calling thread's permitted capabilities effective."""
-    effective, permitted = capabilities()
-    if effective == permitted:
-        yield
-        return
-    set_capabilities(permitted, permitted)
-    try:
-        yield
-    finally:
-        set_capabilities(effective, permitted)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import socket
 import subprocess
 import sys
 import threading
@@ -14,18 +13,22 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import checkpoints, file_clock, kernel, native, overlay, paths
+from keepstep.transparent import notices
+from keepstep.transparent.sandbox import checkpoints, file_clock, kernel, native, paths
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
-from keepstep.transparent.sandbox.handover import Handover
+from keepstep.transparent.sandbox.handover import Handover, real_files_being_written
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.differences import InputDifferences
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.libc import build
+from keepstep.transparent.sandbox.libc.hooks import LibcHooks
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.recorder import HistoryBuilder
 from keepstep.transparent.sandbox.view import FileObserver, View
 
+# "redirect" does without the hooks of `libc/`. "overlay" is a released value, and means "auto".
 MECHANISMS = ("auto", "overlay", "redirect")
 # A true value for `sys.dont_write_bytecode` that differs from the one that a script would assign.
 _NO_BYTECODE: Any = 2
@@ -33,46 +36,41 @@ _NO_BYTECODE: Any = 2
 
 class _Sandbox:
     def __init__(self, mechanism: str) -> None:
-        places, history = Places(), History.of_node()
-        obstacle = "the default" if mechanism != "overlay" else overlay.unsupported_reason(places)
-        if obstacle and mechanism == "overlay":
-            places.release()
-            raise UsageError(f"KEEPSTEP_SANDBOX=overlay is not possible here: {obstacle}. Use auto.")
-        self.view = View(places, None if obstacle else overlay.Overlay(places), history)
+        places = Places()
+        self.view = View(places, History.of_node())
+        self._hooks = None if mechanism == "redirect" else _load_hooks(self.view)
+        self._written_before = real_files_being_written(self.view)
         self.history_loaded = False
         process_inputs().start_supplying(f"{places.data}/inputs")
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
-        self._children = Children(self.view, self._patches, _log)
+        self._children = Children(self.view, self._patches, self._warn_of_programs)
         self._patches.spread()
-        if self.view.overlay is not None:
-            self._patches.method(socket.socket, "connect", functools.partial(_connect, self.view.overlay))
         native.install(functools.partial(native.open_in, self.view), self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = _NO_BYTECODE  # the import system does not use the patched functions
-        _log(f"sandbox: path redirection ({obstacle})" if obstacle else "sandbox: overlay mounts")
+        _log(f"sandbox: path redirection, {'also' if self._hooks else 'but not'} in the C library")
+
+    def _warn_of_programs(self, error: OSError) -> None:
+        programs = "statically linked ones can " if self._hooks else ""
+        _report(
+            f"programs that the warm-up starts can contact services, and {programs}change the job's files: {error}"
+        )
 
     def load(self, history: History) -> None:
         self.view.hiding.history = history
         self.history_loaded = True
         process_inputs().load(history)
 
-    def refresh(self) -> None:
-        self.view.hiding.forget_copies()
-        if self.view.overlay is not None:
-            self.view.overlay.refresh()
-
     def start_outside(
         self, command: Sequence[str], cwd: str, options: dict[str, Any]
     ) -> subprocess.Popen[bytes]:
         self._children.exempt_threads.add(threading.get_ident())
         try:
-            if self.view.overlay is not None:
-                leave = functools.partial(self.view.overlay.leave_in_child, cwd)
-                return subprocess.Popen(command, preexec_fn=leave, **options)
-            return subprocess.Popen(command, cwd=cwd, **options)
+            with self._hooks.exempting_programs() if self._hooks else contextlib.nullcontext():
+                return subprocess.Popen(command, cwd=cwd, **options)
         finally:
             self._children.exempt_threads.discard(threading.get_ident())
 
@@ -91,10 +89,15 @@ class _Sandbox:
         self._files.flush()
         kernel.libc.fflush(None)
         process_inputs().stop_supplying()
+        for path in sorted(real_files_being_written(view) - self._written_before):
+            _report(
+                f"native code has opened {path} for writing past the sandbox, so spares and drills may change it. "
+                "Open it with Python's functions, or write it before the job starts"
+            )
         handover = Handover(view)
         handover.keep(self._files.temporary_directories)
-        if view.overlay is not None:  # before the patches go, which sends forked children to the real files
-            view.overlay.leave(in_use=_has_children())
+        if self._hooks is not None:
+            self._hooks.stop()
         self._patches.remove()
         if sys.dont_write_bytecode == _NO_BYTECODE:
             sys.dont_write_bytecode = not self._wrote_bytecode
@@ -118,29 +121,37 @@ def _log(message: str) -> None:
     print(f"keepstep: {message}", file=sys.stderr, flush=True)
 
 
-def _connect(mounts: overlay.Overlay, original: Any, sock: socket.socket, address: Any) -> None:
-    """Let a warm-up reach a service's Unix socket. Through an overlay, its file leads to no listener."""
-    try:
-        original(sock, address)
-    except ConnectionRefusedError:
-        if sock.family != socket.AF_UNIX or (path := os.fsdecode(address)).startswith("\0"):
-            raise
-        original(sock, mounts.real(os.path.realpath(path)))
+def _report(message: str) -> None:
+    _log(message)
+    notices.add(message)
 
 
-def _has_children() -> bool:
+def _load_hooks(view: View) -> LibcHooks | None:
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        return False
-    return True
+        return LibcHooks(view)
+    except OSError as error:
+        _report(_without_hooks(str(error)))
+        return None
+
+
+def _check_hooks() -> None:
+    """Warn from a rank, because a spare's notices are sent only once it has replaced one."""
+    if os.environ.get("KEEPSTEP_SANDBOX") != "redirect" and (reason := build.why_unavailable()):
+        notices.add(_without_hooks(reason))
+
+
+def _without_hooks(reason: str) -> str:
+    return (
+        f"spares and drills can change the job's files through native code that Keepstep does not know: {reason}. "
+        "Install gcc and the C library's headers, or set KEEPSTEP_SANDBOX=redirect to accept this"
+    )
 
 
 def enter() -> None:
     """Enter the sandbox. Call it before the script starts, while the process has one thread.
 
     Raises:
-        UsageError: If `KEEPSTEP_SANDBOX` is invalid or names a mechanism that is not available.
+        UsageError: If `KEEPSTEP_SANDBOX` is invalid.
         OSError: If the scratch space cannot be created.
     """
     global _current
@@ -170,7 +181,7 @@ def is_damaged() -> bool:
 def wake(rank: int) -> None:
     """Refresh the view of the files after an idle time, now that the spare has a rank."""
     if _current is not None:
-        _current.refresh()
+        _current.view.hiding.forget_copies()
         _current.view.hiding.rank = rank
         if not _current.history_loaded:
             _current.view.hiding.history = History.of_node()
@@ -220,7 +231,7 @@ def resumed_history(data: bytes, pauses: Sequence[tuple[int, int]]) -> bytes:
 def reveal() -> None:
     """Stop hiding the job's files, because the script repeats a later segment. Writes are still contained."""
     if _current is not None:
-        _current.refresh()
+        _current.view.hiding.forget_copies()
         _current.view.hiding.enabled = False
         if (supply := process_inputs().supply) is not None:
             supply.is_in_setup = False
@@ -237,7 +248,7 @@ def changed_inputs() -> dict[str, int]:
     if _current is None:
         return {}
     view = _current.view
-    statuses = {path: paths.status(view.real(path)) for path in list(view.hiding.changed_inputs)}
+    statuses = {path: paths.status(path) for path in list(view.hiding.changed_inputs)}
     return {path: found.st_mtime_ns for path, found in statuses.items() if found is not None}
 
 
@@ -291,6 +302,7 @@ def record_start() -> None:
     """In a rank that starts the job, note which files precede it."""
     global _history_builder
     if _current is None and _history_builder is None:
+        _check_hooks()
         _history_builder = HistoryBuilder()
 
 

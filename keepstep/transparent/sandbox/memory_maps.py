@@ -58,7 +58,7 @@ class PrivateMaps:
             with contextlib.suppress(OSError, ValueError):  # the script's own call follows
                 entry = self._view.find(os.fsdecode(filename))
                 if posix.stat(entry.location).st_size > MAX_COPIED_BYTES and not (
-                    self._view.has_written(entry) or self._view.is_shared(entry)
+                    entry.private or self._view.is_shared(entry)
                 ):
                     array = original(cls, filename, **options | {"mode": "c"})
                     array.mode, padding = "r+", array.offset % mmap.ALLOCATIONGRANULARITY

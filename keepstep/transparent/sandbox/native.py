@@ -86,6 +86,9 @@ def open_in(view: View, path: str, flags: int, original: Callable[[str | None], 
         location = view.for_filling(entry) if flags == FILL else view.for_open(entry, flags)
     except FileNotFoundError:  # each library has its own exception for that
         location = f"{view.places.data}/missing{entry.path}"
+    # A renamed real file is at its old name, which the hooks of `libc/` treat as deleted.
+    if entry.private and location == entry.location != entry.path:
+        location = view.shadow.root + entry.path
     return original(None if location == entry.path and not view.in_shadow_directory() else location)
 
 

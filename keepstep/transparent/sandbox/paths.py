@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import stat
 from collections.abc import Iterable
 
+from keepstep.inputs.mounts import MountGuard
 from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.originals import posix
 
 # A copy must leave this much room, because the job may use the same disk.
 RESERVED_BYTES = 256 << 20
+
+
+@functools.cache
+def mounts() -> MountGuard:
+    """Return the record of the mounts that this process uses."""
+    return MountGuard(posix.readlink)
 
 
 def within(path: str, folder: str) -> bool:
@@ -22,6 +30,7 @@ def within(path: str, folder: str) -> bool:
 
 def canonical(path: str) -> str:
     """Return an absolute path without links, except as its last part. Unlike the rest, this uses `os.path`."""
+    mounts().note_use(os.path.abspath(path))
     folder, name = os.path.split(path.rstrip("/") or path)
     return os.path.realpath(path) if name in ("", ".", "..") else os.path.join(os.path.realpath(folder), name)
 
@@ -58,6 +67,12 @@ def make_directories(path: str) -> None:
         make_directories(os.path.dirname(path))
         with contextlib.suppress(FileExistsError):
             posix.mkdir(path)
+
+
+def make_empty_file(path: str) -> None:
+    """Create a file and its parents, unless they exist."""
+    make_directories(os.path.dirname(path))
+    os.close(posix.open(path, os.O_CREAT, 0o600))
 
 
 def remove_tree(path: str) -> None:

@@ -37,9 +37,9 @@ class Places:
 
     Attributes:
         data: Holds everything that the sandbox drops.
-        stage: An empty directory to mount on, if the kernel has none.
         temporary: Holds the script's temporary files, which outlive the sandbox.
         system_temporary: The directory where those would otherwise be.
+        temporary_names: Has an empty file for each result of `share_if_temporary`.
         own: Keepstep's directories, and others that are shared from the start.
     """
 
@@ -56,55 +56,63 @@ class Places:
         os.makedirs(base, exist_ok=True)
         _sweep(base)
         self._scratch, self._lock = _make_scratch(base)
-        self.data, self.stage = f"{self._scratch}/data", f"{self._scratch}/stage"
+        self.data = f"{self._scratch}/data"
+        self.temporary_names = f"{self.data}/temporary-names"
         self.temporary = os.path.realpath(f"{agent_folder or self._scratch}/tmp")
         own = [self.data, self.temporary]
         if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
             # Not the whole run directory: it may also be the script's output directory.
             own += [f"{run_dir}/logs", f"{run_dir}/reports"]
-        for folder in (self.stage, *own):
+        for folder in (self.temporary_names, *own):
             os.makedirs(folder, exist_ok=True)
         own += [sockets, segments]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
 
-        self._watched: list[int] = []
         # The lock is the oldest file, so a cleanup by age takes it before any that the script has written.
-        for path in (f"{self._scratch}/lock", self.stage, self.data, self.temporary):
-            self.watch(path)
-
-    def watch(self, path: str) -> None:
-        """Have `is_damaged` notice the removal of `path`, even if another file takes its name."""
-        self._watched.append(posix.open(path, os.O_PATH))
+        watched = (f"{self._scratch}/lock", self.temporary_names, self.data, self.temporary)
+        self._watched = [posix.open(path, os.O_PATH) for path in watched]
 
     def is_damaged(self) -> bool:
-        """Whether a cleanup has removed something that the sandbox needs. Mounts and writes cannot be restored."""
+        """Whether a cleanup has removed something that the sandbox needs. Its writes cannot be restored."""
         return any(map(_is_removed, tuple(self._watched)))
 
     def caches(self) -> tuple[str, ...]:
         """Return the shared caches, which may not exist yet. The script can move them at any time."""
-        return _caches(_cache_settings(), self.system_temporary, self._start_directory)
+        return _caches(self.system_temporary, self._start_directory)
 
     def is_own(self, path: str) -> bool:
         """Whether `path` belongs to Keepstep or the kernel."""
-        return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in tuple(self.own))
+        if _KERNEL.match(path) or any(paths.within(path, folder) for folder in tuple(self.own)):
+            return True
+        if not path.startswith(prefix := f"{self.system_temporary}/"):
+            return False
+        name = path.removeprefix(prefix).partition("/")[0]
+        return posix.access(f"{self.temporary_names}/{name}", os.F_OK)
+
+    def share_if_temporary(self, path: str, mode: int) -> bool:
+        """Share a new file if it looks like the work of mkstemp or mkdtemp, which may outlive the sandbox."""
+        folder, name = os.path.split(path)
+        if folder != self.system_temporary or mode & 0o077:
+            return False
+        paths.make_empty_file(f"{self.temporary_names}/{name}")
+        return True
 
     def release(self) -> None:
         """Remove what the sandbox has written."""
         while self._watched:
             os.close(self._watched.pop())
         _remove_scratch(self._scratch)
-        # Children such as a fork server still use the mounts on it, which another spare's sweep would detach.
-        if paths.status(self.stage) is None:
-            os.close(self._lock)
+        os.close(self._lock)
 
 
 def is_shared_with_job(path: str) -> bool:
     """Whether a canonical path belongs to Keepstep, the kernel or a library's cache. Needs no sandbox."""
     own, temporary, directory = _own_folders()
+    paths.mounts().note_use(path)
     if (parent := os.path.dirname(path)) in download_folders and parent != directory:
         return True
-    folders = (*own, *_caches(_cache_settings(), temporary, directory))
+    folders = (*own, *_caches(temporary, directory))
     return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in folders)
 
 
@@ -119,15 +127,19 @@ def _own_folders() -> tuple[tuple[str, ...], str, str]:
 
 def caches_of_job(start_directory: str) -> tuple[str, ...]:
     """Return the libraries' caches, without creating a file to find the temporary directory."""
-    return _caches(_cache_settings(), os.environ.get("TMPDIR", "/tmp"), start_directory)
+    return _caches(os.environ.get("TMPDIR", "/tmp"), start_directory)
 
 
-def _cache_settings() -> tuple[str, ...]:
-    return tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
+def _caches(temporary: str, start_directory: str) -> tuple[str, ...]:
+    values = tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
+    return _find_caches(values, temporary, start_directory, len(paths.mounts().used))
 
 
 @functools.lru_cache(maxsize=4)
-def _caches(values: tuple[str, ...], temporary: str, start_directory: str) -> tuple[str, ...]:
+def _find_caches(
+    values: tuple[str, ...], temporary: str, start_directory: str, _used_mounts: int
+) -> tuple[str, ...]:
+    """Return canonical paths, except on a file server that is not in use. `_used_mounts` outdates the result."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
@@ -141,7 +153,8 @@ def _caches(values: tuple[str, ...], temporary: str, start_directory: str) -> tu
     folders += [f"{torch or cache + '/torch'}/hub", f"{cache}/torch/kernels", f"{cache}/torch_extensions"]
     folders += [f"{home}/.triton", f"{home}/.nv", inductor, *filter(None, named)]
     folders += [f"{cache}/vllm", f"{home}/.cache/flashinfer"]
-    canonical = (os.path.realpath(os.path.expanduser(folder)) for folder in folders)
+    spelled = (os.path.abspath(os.path.expanduser(folder)) for folder in folders)
+    canonical = (paths.mounts().resolve(folder) or folder for folder in spelled)
     return tuple(folder for folder in canonical if not paths.within(start_directory, folder))
 
 
@@ -155,7 +168,7 @@ def _system_temporary() -> str:
 
 
 def _is_removed(descriptor: int) -> bool:
-    """Check twice, because a container's overlay may keep the link count, and a damaged view may lack /proc."""
+    """Check twice, because a container's overlay may keep the link count."""
     try:
         return not os.fstat(descriptor).st_nlink or posix.readlink(f"/proc/self/fd/{descriptor}").endswith(
             " (deleted)"
@@ -195,6 +208,5 @@ def _remove_scratch(scratch: str) -> None:
     with contextlib.suppress(OSError):
         paths.remove_tree(f"{scratch}/data")
     with contextlib.suppress(OSError):
-        posix.rmdir(f"{scratch}/stage")  # never recursively: real directories may be mounted under it
         posix.unlink(f"{scratch}/lock")
         posix.rmdir(scratch)

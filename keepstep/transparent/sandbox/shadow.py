@@ -1,13 +1,12 @@
 """A copy-on-write view of the files that needs no privileges: changes go to a tree in the scratch space.
 
-All state is in that tree, so forked children share it. A deleted file has a marker in its directory's copy.
+All state is in that tree, so forked children share it. `libc/tree.c` reads and writes the same format.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 import stat
 import time
@@ -16,10 +15,11 @@ from typing import NamedTuple
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.originals import posix
 
-_MARKER = ".keepstep-deleted-"
+# A directory of this name holds an empty file for each deleted entry of its parent. Listings omit all that starts so.
+MARKERS = ".keepstep-deleted-"
 # Starts the target of a link that stands for a renamed real file, which is too costly to copy.
-_ALIAS = "/././."
-_MAX_LINKS = 40
+ALIAS = "/././."
+MAX_LINKS = 40
 _MAX_LISTED = 1000
 
 
@@ -59,7 +59,7 @@ class Shadow:
                     rest = "/".join([entry.path, *reversed(pending)])
                     return ShadowEntry(rest, rest)
                 if (follow or pending) and (target := paths.link_target(entry.location)) is not None:
-                    if (links := links + 1) > _MAX_LINKS:
+                    if (links := links + 1) > MAX_LINKS:
                         raise kernel.error(errno.ELOOP, path)
                     pending += target.split("/")[::-1]
                     trail = trail[:1] if target.startswith("/") else trail
@@ -76,15 +76,13 @@ class Shadow:
             return ShadowEntry(path, copy if masked else path, False, masked)
         if stat.S_ISDIR(found.st_mode) and not masked and paths.is_directory(path):
             return ShadowEntry(path, path, True, False)
-        if stat.S_ISLNK(found.st_mode) and (target := posix.readlink(copy)).startswith(_ALIAS):
-            return ShadowEntry(path, target[len(_ALIAS) :], True, masked)
+        if stat.S_ISLNK(found.st_mode) and (target := posix.readlink(copy)).startswith(ALIAS):
+            return ShadowEntry(path, target[len(ALIAS) :], True, masked)
         return ShadowEntry(path, copy, True, masked)
 
     def _marker(self, path: str) -> str:
         folder, name = os.path.split(path)
-        return (
-            f"{self.root}{folder}/{_MARKER}{hashlib.blake2b(os.fsencode(name), digest_size=12).hexdigest()}"
-        )
+        return f"{self.root}{folder}/{MARKERS}/{name}"
 
     def names(self, folder: ShadowEntry) -> list[str]:
         """List a directory."""
@@ -92,9 +90,9 @@ class Shadow:
         if not folder.private:
             return names
         changes = posix.listdir(self.root + folder.path)
-        if any(name.startswith(_MARKER) for name in changes):
+        if any(name.startswith(MARKERS) for name in changes):
             names = [name for name in names if paths.status(self.child(folder, name).location)]
-        return [name for name in dict.fromkeys(names + changes) if not name.startswith(_MARKER)]
+        return [name for name in dict.fromkeys(names + changes) if not name.startswith(MARKERS)]
 
     def listing(self, folder: ShadowEntry) -> str:
         """Return a directory of empty files with the names in `folder`, for a program that lists it itself."""
@@ -157,7 +155,7 @@ class Shadow:
         if entry.private:
             paths.remove_tree(copy)
         if not entry.masked and paths.status(entry.path):
-            os.close(posix.open(self._marker(entry.path), os.O_CREAT, 0o600))
+            paths.make_empty_file(self._marker(entry.path))
 
     def move(self, source: ShadowEntry, target: ShadowEntry) -> None:
         """Rename `source` to `target`, which does not exist."""
@@ -175,13 +173,12 @@ class Shadow:
         elif source.private:
             posix.rename(self.root + source.path, target)
         else:
-            posix.symlink(posix.readlink(source.path) if stat.S_ISLNK(mode) else _ALIAS + source.path, target)
+            posix.symlink(posix.readlink(source.path) if stat.S_ISLNK(mode) else ALIAS + source.path, target)
 
 
 def _check_writable(location: str) -> None:
     """Fail as the real write would: libraries choose another directory then."""
     if posix.access(location, os.W_OK, effective_ids=True):
         return
-    # A read-only mount may be the overlay's protection of a file system that rejects overlays.
-    if not posix.statvfs(location).f_flag & os.ST_RDONLY:
-        raise kernel.error(errno.EACCES, location)
+    is_read_only = posix.statvfs(location).f_flag & os.ST_RDONLY
+    raise kernel.error(errno.EROFS if is_read_only else errno.EACCES, location)

@@ -21,23 +21,29 @@ _X86_64 = {
     133: "mknod", 235: "utimes", 257: "openat", 258: "mkdirat", 259: "mknodat", 260: "fchownat", 262: "fstatat",
     263: "unlinkat", 264: "renameat", 265: "linkat", 266: "symlinkat", 268: "fchmodat", 269: "faccessat",
     280: "utimensat", 316: "renameat2", 332: "statx", 439: "faccessat2", 452: "fchmodat2",
+    91: "fchmod", 93: "fchown", 188: "setxattr", 189: "lsetxattr", 190: "fsetxattr", 197: "removexattr",
+    198: "lremovexattr", 199: "fremovexattr",
 }
 _AARCH64 = {
     33: "mknodat", 34: "mkdirat", 35: "unlinkat", 36: "symlinkat", 37: "linkat", 38: "renameat", 45: "truncate",
     48: "faccessat", 53: "fchmodat", 54: "fchownat", 56: "openat", 79: "fstatat", 88: "utimensat",
     276: "renameat2", 291: "statx", 439: "faccessat2", 452: "fchmodat2",
+    52: "fchmod", 55: "fchown", 5: "setxattr", 6: "lsetxattr", 7: "fsetxattr", 14: "removexattr",
+    15: "lremovexattr", 16: "fremovexattr",
 }
 # fmt: on
 #: The audit identifier, the number of seccomp(2) and the calls to intercept. None on other machines.
 ARCHITECTURE = {"x86_64": (0xC000003E, 317, _X86_64), "aarch64": (0xC00000B7, 277, _AARCH64)}.get(
     os.uname().machine
 )
+CLOSE = 3 if os.uname().machine == "x86_64" else 57
 CONNECT = 42 if os.uname().machine == "x86_64" else 203
 SEND_TO = 44 if os.uname().machine == "x86_64" else 206
 READS = ("stat", "lstat", "fstatat", "statx", "access", "faccessat", "faccessat2")
 
 _STAT_BYTES, _STATX_BYTES = 144 if os.uname().machine == "x86_64" else 128, 256
 _PLAIN = ("stat", "lstat", "creat")  # their names only look like those of the calls that take a directory
+_ON_DESCRIPTOR = ("fchmod", "fchown", "fsetxattr", "fremovexattr")
 _RENAME_NOREPLACE = 1
 _MAX_PATH_BYTES = 4096
 _SOCKADDR_BYTES = 28
@@ -86,13 +92,20 @@ class SystemCall:
         name = self._name
         if name.startswith("symlink"):
             return self._symlink(self._text(self._arguments.pop(0)))
+        if name in _ON_DESCRIPTOR or (name == "utimensat" and not self._arguments[1]):
+            descriptor = ctypes.c_int(self._arguments[0]).value
+            return 0 if self._view.is_jobs_file(f"/proc/{self._pid}/fd/{descriptor}") else None
         if (path := self._path()) is None:
             return None
+        if "xattr" in name:  # programs set modes this way, and fall back on chmod
+            if self._view.is_shared(self._view.find(path)):
+                return None
+            raise kernel.error(errno.ENOTSUP)
         if name in ("open", "openat", "creat"):
             return self._open(path)
         if name in READS:
             return self._status(path)
-        entry = self._view.find(path.rstrip("/") or path, follow=name in ("truncate", "chmod", "fchmodat"))
+        entry = self._view.find(path.rstrip("/") or path, follow=name == "truncate" or "chmod" in name)
         if name.startswith(("rename", "link")):
             return self._rename_or_link(entry)
         argument = self._arguments[0]
@@ -107,7 +120,7 @@ class SystemCall:
             self._view.remove(entry, directory=directory)
         elif name == "truncate":
             posix.truncate(self._view.for_open(entry, os.O_WRONLY), argument)
-        elif (location := self._view.for_metadata(self._view.find(path))) is not None and "chmod" in name:
+        elif (location := self._view.for_metadata(entry)) is not None and "chmod" in name:
             posix.chmod(location, argument & 0o7777)
         return 0
 
@@ -127,16 +140,7 @@ class SystemCall:
         return f"{posix.readlink(f'/proc/{self._pid}/{link}')}/{path}"
 
     def _is_temporary(self, entry: ShadowEntry, mode: int) -> bool:
-        """Share what looks like the work of mkstemp or mkdtemp: a compiler's next stage may have to execute it."""
-        places = self._view.places
-        if (
-            os.path.dirname(entry.path) != places.system_temporary
-            or mode & 0o077
-            or paths.status(entry.location)
-        ):
-            return False
-        places.own.add(entry.path)
-        return True
+        return not paths.status(entry.location) and self._view.places.share_if_temporary(entry.path, mode)
 
     def _open(self, path: str) -> int | None:
         flags, mode = (value & 0xFFFFFFFF for value in self._arguments[:2])
@@ -163,7 +167,7 @@ class SystemCall:
         name, arguments = self._name, self._arguments
         flags = {"fstatat": arguments[1], "statx": arguments[0], "faccessat2": arguments[1]}.get(name, 0)
         entry = self._view.find(path, follow=name != "lstat" and not flags & kernel.AT_SYMLINK_NOFOLLOW)
-        # The job's files are hidden only from Python, as with an overlay.
+        # The job's files are hidden only from Python.
         if entry.location == entry.path and not path.startswith(self._view.shadow.root):
             return None
         if "access" in name:

@@ -1,16 +1,16 @@
 """The files as the warm-up sees them: the real ones, less the hidden ones, plus its own changes.
 
-A change goes to the real file if the path is shared, else to the overlay if there is one that can take it, and
-else to the shadow tree. The methods raise OSError like the calls that they stand for.
+A change goes to the real file if the path is shared, and otherwise to the shadow tree.
+The methods raise OSError like the calls that they stand for.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import stat
 import sys
+from collections.abc import Callable
 from pathlib import PurePath
 from typing import Protocol
 
@@ -19,7 +19,6 @@ from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.sandbox.overlay import Overlay
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.shadow import Shadow, ShadowEntry
 
@@ -38,8 +37,8 @@ class FileObserver(Protocol):
 class View:
     """File operations on entries, for the patched Python functions and for child processes."""
 
-    def __init__(self, places: Places, overlay: Overlay | None, history: History) -> None:
-        self.places, self.overlay = places, overlay
+    def __init__(self, places: Places, history: History) -> None:
+        self.places = places
         self.shadow = Shadow(f"{places.data}/files")
         installed = [folder for folder in sys.path if folder.endswith(("/site-packages", "/dist-packages"))]
         folders = (os.path.dirname(os.__file__), *installed)
@@ -49,8 +48,10 @@ class View:
             str(parent) for folder in folders for parent in PurePath(folder, "any").parents
         }
         self._caches = places.caches()
-        self._shared_caches = {folder for folder in self._caches if paths.is_directory(folder)}
-        self.hiding = Hiding(history, self._is_exempt, self.real, f"{places.data}/pinned")
+        self._shared_caches: set[str] = set()
+        #: Called with each cache at its first use.
+        self.on_shared: Callable[[str], None] = lambda folder: None
+        self.hiding = Hiding(history, self._is_exempt, lambda path: path, f"{places.data}/pinned")
         #: Once hiding has ended: when each real file or directory that the script has read was last changed.
         self.consulted: dict[str, int] = {}
         self._forgiven: set[str] = set()
@@ -63,6 +64,11 @@ class View:
             raise kernel.error(errno.ENOENT, path)
         if not path.startswith("/"):
             path = f"{posix.getcwd() if dir_fd is None else posix.readlink(f'/proc/self/fd/{dir_fd}')}/{path}"
+        mounts = paths.mounts()
+        used = len(mounts.used)
+        mounts.note_use(path)
+        if len(mounts.used) > used:
+            self._caches = self.places.caches()
         return self.shadow.find(path, follow=follow)
 
     def is_unchanged_library(self, path: object) -> bool:
@@ -73,10 +79,6 @@ class View:
                 if text.startswith(folder):
                     return not posix.access(copy, os.F_OK)
         return False
-
-    def real(self, path: str) -> str:
-        """Return a name for the real `path` that native calls can use."""
-        return self.overlay.real(path) if self.overlay else path
 
     def _is_exempt(self, path: str) -> bool:
         return self.places.is_own(path) or paths.enclosing(path, self._caches) is not None
@@ -91,28 +93,15 @@ class View:
         if (cache := paths.enclosing(entry.path, self._caches)) is None:
             return False
         if cache not in self._shared_caches:
-            paths.make_directories(self.real(cache))
-            if self.overlay:
-                self.overlay.share(cache)
+            paths.make_directories(os.path.dirname(cache))
+            self.on_shared(cache)
             self._shared_caches.add(cache)
         return True
-
-    def _in_place(self, entry: ShadowEntry) -> bool:
-        """Whether the entry can be changed under its own name."""
-        if self.is_shared(entry):
-            return True
-        if self.overlay is None or entry.private or entry.masked:
-            return False
-        return paths.is_directory(os.path.dirname(entry.path)) and self.overlay.contains_writes(entry.path)
-
-    def has_written(self, entry: ShadowEntry) -> bool:
-        """Whether the sandbox has its own version of the entry."""
-        return entry.private or (self.overlay is not None and self.overlay.has_written(entry.path))
 
     def _job_status(self, entry: ShadowEntry) -> os.stat_result | None:
         """Return the status of a real file that may have changed since the job started."""
         found = None if entry.private or entry.masked else paths.status(entry.path)
-        if found is None or found.st_ctime_ns < self.hiding.history.started_ns or self.has_written(entry):
+        if found is None or found.st_ctime_ns < self.hiding.history.started_ns:
             return None
         return found
 
@@ -135,7 +124,7 @@ class View:
         name = os.path.abspath(given)
         inputs = process_inputs()
         writes = flags is not None and flags & WRITE_FLAGS
-        supply = None if writes or entry.masked or self.has_written(entry) else inputs.supply
+        supply = None if writes or entry.masked or entry.private else inputs.supply
         if supply is not None:
             if (location := supply.stand_in(name, opens=flags is not None)) is not None:
                 if flags is not None:
@@ -159,7 +148,7 @@ class View:
             name: self.shadow.find(f"{folder.path}/{name}", follow=False)
             for name in supply.names_in(os.path.abspath(given))
         }
-        return [name for name, child in children.items() if not (child.masked or self.has_written(child))]
+        return [name for name, child in children.items() if not (child.masked or child.private)]
 
     def for_status(self, entry: ShadowEntry, *, follow: bool = True) -> str:
         """Return the location for an existence check."""
@@ -184,17 +173,17 @@ class View:
         if flags & os.O_CREAT:
             entry = self._with_parents(entry)
             entry = self._vacate(entry, exclusive=bool(flags & os.O_EXCL) and self.hiding.enabled)
-        return entry.path if self._in_place(entry) else self.shadow.for_open(entry, flags)
+        return entry.path if self.is_shared(entry) else self.shadow.for_open(entry, flags)
 
     # Once hiding has ended, the script repeats a segment of the rank, on files that the job has changed since.
 
     def _consult(self, entry: ShadowEntry) -> None:
         if self.hiding.enabled or self._is_exempt(entry.path):
             return
-        if self.has_written(entry) and not paths.is_directory(entry.location):
+        if entry.private and not paths.is_directory(entry.location):
             return
         path = entry.path
-        while (found := paths.status(self.real(path))) is None and path != "/":  # it may have been removed
+        while (found := paths.status(path)) is None and path != "/":  # it may have been removed
             path = os.path.dirname(path)
         if found is not None:
             self.consulted[entry.path] = found.st_ctime_ns
@@ -221,14 +210,21 @@ class View:
     def for_creation(self, entry: ShadowEntry) -> str:
         """Return the location at which to create a link or a special file."""
         entry = self._vacate(entry, exclusive=True)
-        return entry.path if self._in_place(entry) else self.shadow.for_creation(entry)
+        return entry.path if self.is_shared(entry) else self.shadow.for_creation(entry)
 
     def for_metadata(self, entry: ShadowEntry) -> str | None:
         """Return the location for a change of mode, owner or times, or None to skip the change."""
         posix.lstat(entry.location)
-        if paths.within(entry.location, self.shadow.root) or self._in_place(entry):
+        if paths.within(entry.location, self.shadow.root) or self.is_shared(entry):
             return entry.location
         return None
+
+    def is_jobs_file(self, descriptor_link: str) -> bool:
+        """Whether a link in /proc/PID/fd leads to a real file, whose mode, owner and times must stay."""
+        path = paths.link_target(descriptor_link) or ""
+        if not path.startswith("/") or self.is_shared(ShadowEntry(path, path)):
+            return False
+        return paths.status(path) is not None
 
     def _vacate(self, entry: ShadowEntry, *, exclusive: bool) -> ShadowEntry:
         """Remove a file of the job that is in the way of a new one, unlike when the rank started."""
@@ -244,7 +240,7 @@ class View:
         return self._discard(entry)
 
     def _discard(self, entry: ShadowEntry) -> ShadowEntry:
-        if self._in_place(entry):
+        if self.is_shared(entry):
             try:
                 paths.remove_tree(entry.path)
                 return self.shadow.find(entry.path, follow=False)
@@ -284,7 +280,7 @@ class View:
             return
         if paths.status(entry.location):
             raise kernel.error(errno.EEXIST, entry.path)
-        posix.mkdir(entry.path if self._in_place(entry) else self.shadow.for_creation(entry), mode)
+        posix.mkdir(entry.path if self.is_shared(entry) else self.shadow.for_creation(entry), mode)
 
     def remove(self, entry: ShadowEntry, *, directory: bool) -> None:
         """Remove a file or an empty directory."""
@@ -322,13 +318,6 @@ class View:
         if paths.status(target.location):
             self._check_replaceable(target, directory=directory)
             target = self._discard(target)
-        if self._in_place(source) and self._in_place(target):
-            try:
-                posix.rename(source.path, target.path)
-                return
-            except OSError as error:
-                if error.errno not in (errno.EXDEV, errno.EBUSY):  # limits of the overlay
-                    raise
         self.shadow.move(source, target)
 
     def _rename_across(self, source: ShadowEntry, target: ShadowEntry, *, directory: bool) -> None:
@@ -351,15 +340,11 @@ class View:
         if shared or all(paths.within(path, self.shadow.root) for path in (source.location, location)):
             posix.link(source.location, location)
             return
-        if not source.private and self.has_written(source):
-            with contextlib.suppress(OSError):  # the kernel refuses a link that would leave the overlay
-                posix.link(source.location, location)
-                return
         paths.copy_file(source.location, location)
 
     def for_filling(self, folder: ShadowEntry) -> str:
         """Return a directory in which native code may create the files of `folder`."""
-        if self._in_place(self.shadow.child(folder, "any")):
+        if self.is_shared(self.shadow.child(folder, "any")):
             return folder.path
         paths.make_directories(self.shadow.root + folder.path)
         return self.shadow.root + folder.path

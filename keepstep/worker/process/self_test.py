@@ -22,6 +22,7 @@ from typing import NamedTuple
 import torch
 
 from keepstep.core.state.launch import SELF_TEST_FAILED
+from keepstep.inputs.mounts import MountGuard
 from keepstep.worker.process import torch_internals
 
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes
@@ -84,7 +85,9 @@ def _pass_marker(part: SelfTestPart) -> Path:
     digest = hashlib.sha256(repr(installation).encode()).hexdigest()[:16]
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     # Without a home directory the path stays relative, and would name a folder among the script's outputs.
-    return Path(os.sep, cache, "keepstep", f"self-test-{part.name}-{digest}")
+    folder = MountGuard().resolve(os.path.join(os.sep, cache, "keepstep"))
+    # The job may not use the home directory's server, but it does use Keepstep's installation.
+    return Path(folder or Path(__file__).with_name("__pycache__"), f"self-test-{part.name}-{digest}")
 
 
 @contextlib.contextmanager

@@ -1,10 +1,12 @@
 """A script that resumes from its own snapshot, rotates checkpoints, and writes outside its working directory."""
 
+import ctypes
 import glob
 import logging
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from os import replace
@@ -27,6 +29,8 @@ if rank == 0:
     os.makedirs(out)
     shutil.rmtree(f"{root}/samples", ignore_errors=True)
     subprocess.run(f"mkdir {root}/samples && echo started >> {root}/starts.txt", shell=True, check=True)
+    if "native" in sys.argv:
+        os.close(ctypes.CDLL(None).creat(f"{root}/loss0.txt".encode(), 0o644))
     logging.basicConfig(filename=f"{out}/train-{time.time_ns()}.log", level="INFO", format="%(message)s")
 scratch = tempfile.TemporaryDirectory()
 torch.manual_seed(rank)

@@ -238,7 +238,7 @@ def install(on_contact: Callable[[ServiceContact], None], scratch: str, *, is_dr
     # The pipe is never closed, because a child may be about to write to it.
     pipe_path = f"{folder}/contacts"
     try:
-        # In a user namespace, children may not open this process's descriptors through /proc.
+        # Children with other privileges may not open this process's descriptors through /proc.
         posix.mkdir(folder)
         posix.mkfifo(pipe_path, 0o600)
         reader = writer = posix.open(pipe_path, os.O_RDWR)

@@ -11,7 +11,6 @@ import struct
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.originals import files, posix
 
 INTERNET_FAMILIES = (socket.AF_INET, socket.AF_INET6)
@@ -69,7 +68,7 @@ class SocketAddress:
 class ScriptListeners:
     """The addresses on which the script's process or its descendants listen.
 
-    /proc alone does not tell. A listener may have exited, and in a user namespace a spawned process may not read its
+    /proc alone does not tell. A listener may have exited, and a process with other privileges may not read its
     parent's descriptors. So these processes also record their sockets in `folder`, in one file for each address.
     """
 
@@ -94,9 +93,8 @@ class ScriptListeners:
             # listener after that has exited: each fork reconnects the old proxies of a manager.
             return not recorded
         if unknown := listeners - recorded:  # native code and other programs record nothing
-            with kernel.privileged():  # to read the descriptors of a fork, which has the same capabilities
-                if not unknown <= _open_files(self.script_pid):
-                    return True
+            if not unknown <= _open_files(self.script_pid):
+                return True
             self._record(peer, unknown)
         return False
 

@@ -203,4 +203,4 @@ def test_warm_up_need_not_repeat_the_engines_graph_captures(monkeypatch, module,
 
 
 def test_warm_up_shares_the_engines_compiler_cache():
-    assert "/home/user/.cache/vllm" in places._caches(("/home/user", "", "", ""), "/tmp", "/project")
+    assert "/home/user/.cache/vllm" in places._find_caches(("/home/user", "", "", ""), "/tmp", "/project", 0)

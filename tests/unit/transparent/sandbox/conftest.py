@@ -88,17 +88,16 @@ class Site:
                         print(file=process.stdin, flush=True)
             errors.seek(0)
             output = errors.read()
-        if "KEEPSTEP_SANDBOX=overlay is not possible" in output and "Operation not permitted" in output:
-            pytest.skip("this machine permits no mounts")
         assert process.returncode == 0, output
         return output
 
 
-# An ordinary user has the harder case of each mechanism. Tests that need root select it themselves.
-AS_ROOT = [pytest.param(mechanism, marks=pytest.mark.extended) for mechanism in ("overlay", "redirect")]
+# An ordinary user has the harder case. Tests that need root select it themselves. "redirect" is without the hooks
+# in the C library, as on a machine that has no compiler.
+AS_ROOT = [pytest.param(mechanism, marks=pytest.mark.extended) for mechanism in ("auto", "redirect")]
 
 
-@pytest.fixture(params=["overlay-user", "redirect-user", *AS_ROOT])
+@pytest.fixture(params=["auto-user", "redirect-user", *AS_ROOT])
 def site(request):
     mechanism, _, user = request.param.partition("-")
     if not user and os.geteuid() != 0:

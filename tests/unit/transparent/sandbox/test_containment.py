@@ -116,11 +116,11 @@ def test_changes_are_seen_and_dropped(site, code):
         f"sandbox.enter()\n{code}\nassert sandbox.leave() == []\nassert os.path.exists('out/checkpoint-2')"
     )
     assert site.files() == before
-    assert ("overlay mounts" if site.mechanism == "overlay" else "path redirection") in output
+    assert ("also in the C library" in output) == (site.mechanism == "auto")
     assert os.listdir(site.base / "sockets") == ["tmp"]
 
 
-@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+@pytest.mark.parametrize("site", ["auto-user", "redirect-user"], indirect=True)
 def test_native_writers_are_contained(site):
     site.write(FILES | {"out/model.pt": "old"})
     before = site.files()
@@ -130,8 +130,8 @@ def test_native_writers_are_contained(site):
     assert site.files() == before
 
 
-@pytest.mark.parametrize("site", ["overlay", "overlay-user"], indirect=True)
-def test_overlay_contains_unknown_native_code_on_other_mounts(site):
+@pytest.mark.parametrize("site", ["auto", "auto-user"], indirect=True)
+def test_unknown_native_code_is_contained_on_other_mounts(site):
     if os.geteuid() != 0:
         pytest.skip("needs root")
     site.write(FILES)
@@ -140,9 +140,9 @@ def test_overlay_contains_unknown_native_code_on_other_mounts(site):
     site.run(f"""
         from keepstep.transparent.sandbox import kernel
         from tests.support.users import as_user, give_to_user
-        kernel.call("unshare", kernel.CLONE_NEWNS)
-        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)
-        kernel.mount("tmpfs", "mounted", "tmpfs")
+        kernel.call("unshare", 0x20000)  # CLONE_NEWNS
+        kernel.call("mount", "none", "/", None, 0x44000, None)  # all private
+        kernel.call("mount", "tmpfs", "mounted", "tmpfs", 0, None)
         Path("mounted/file").write_text("old")
         give_to_user(BASE)
         spare = [sys.executable, "-c", '''if True:
@@ -165,7 +165,7 @@ def test_overlay_contains_unknown_native_code_on_other_mounts(site):
     assert site.files() == before
 
 
-@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+@pytest.mark.parametrize("site", ["auto-user", "redirect-user"], indirect=True)
 def test_directories_of_other_users_keep_their_permissions(site):
     if os.geteuid() != 0:
         pytest.skip("needs root")
@@ -213,17 +213,19 @@ def test_next_sandbox_removes_the_scratch_space_of_one_that_was_never_left(site)
     assert os.listdir(site.base / "sockets") == ["tmp"]
 
 
-@pytest.mark.parametrize("site", ["overlay"], indirect=True)
-def test_root_without_mount_rights_falls_back_and_keeps_its_privileges(site):
+@pytest.mark.parametrize("site", ["auto"], indirect=True)
+def test_released_overlay_setting_changes_no_privileges_or_mounts(site):
     code = """
-        from keepstep.transparent.sandbox import kernel
-        rights = kernel.capabilities()[0] & ~kernel.CAP_SYS_ADMIN
-        kernel.set_capabilities(rights, rights)
+        def state():
+            rights = [line for line in open("/proc/self/status") if line.startswith("Cap")]
+            return rights, os.readlink("/proc/self/ns/mnt"), os.readlink("/proc/self/ns/user")
+        before = state()
         sandbox.enter()
+        assert state() == before
         sandbox.leave()
-        assert kernel.capabilities() == (rights, rights)
+        assert state() == before
     """
-    assert "path redirection" in site.run(code, KEEPSTEP_SANDBOX="auto")
+    assert "also in the C library" in site.run(code, KEEPSTEP_SANDBOX="overlay")
 
 
 @pytest.mark.parametrize("site", ["redirect-user"], indirect=True)
@@ -245,24 +247,24 @@ def test_program_started_outside_enters_a_sandbox_of_its_own(site):
     assert site.files() == before
 
 
-@pytest.mark.parametrize("site", ["overlay"], indirect=True)
-def test_file_system_that_rejects_overlays_is_protected_and_cannot_hold_the_scratch_space(site):
+@pytest.mark.parametrize("site", ["auto"], indirect=True)
+def test_file_system_that_rejects_overlays_is_protected(site):
     site.write({"lower/file": "old", "log.txt": "old"})
     site.run("""
         import ctypes
         from keepstep.transparent.sandbox import kernel
-        kernel.call("unshare", kernel.CLONE_NEWNS)
-        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)
+        kernel.call("unshare", 0x20000)  # CLONE_NEWNS
+        kernel.call("mount", "none", "/", None, 0x44000, None)  # all private
         os.mkdir("layers")
-        kernel.mount("tmpfs", "layers", "tmpfs")
+        kernel.call("mount", "tmpfs", "layers", "tmpfs", 0, None)
         for lower, name in (("lower", "first"), ("first", "second")):  # overlays stack only twice
             for folder in (name, f"layers/{name}-upper", f"layers/{name}-work"):
                 os.mkdir(folder)
             options = f"lowerdir={lower},upperdir=layers/{name}-upper,workdir=layers/{name}-work"
-            kernel.mount("overlay", name, "overlay", 0, options)
+            kernel.call("mount", "overlay", name, "overlay", 0, options)
         os.environ["KEEPSTEP_SANDBOX_DIR"] = "second/scratch"
         sandbox.enter()
-        assert ctypes.CDLL(None).unlink(b"log.txt") == 0 and ctypes.CDLL(None).unlink(b"second/file") == -1
+        assert ctypes.CDLL(None).unlink(b"log.txt") == 0 and ctypes.CDLL(None).unlink(b"second/file") == 0
         Path("second/file").write_text("new")
         assert Path("second/file").read_text() == "new"
         sandbox.leave()
@@ -289,3 +291,27 @@ def test_early_references_and_paths_in_buffers_are_contained(site):
         assert os.path.exists("runs.db") and os.path.exists(bytes([255]) + b".db")
     """)
     assert site.files() == before
+
+
+def test_changes_through_descriptors_and_subclasses_are_contained(site):
+    site.write(FILES)
+    before = site.files()
+    changed_ns = (site.cwd / "log.txt").stat().st_mtime_ns
+    site.run("""
+        import io
+        sandbox.enter()
+        code = "import os; fd = os.open('log.txt', 0); os.fchmod(fd, 0o600); os.chmod(fd, 0o640); os.utime(fd, (1, 1))"
+        exec(code)
+        subprocess.run([sys.executable, "-S", "-c", code], check=True)
+        folder = os.open("out/checkpoint-1", os.O_RDONLY)
+        os.rename("model", "renamed", src_dir_fd=folder, dst_dir_fd=folder)
+        os.fchmod(os.open("own", os.O_CREAT, dir_fd=folder), 0o604)
+        assert os.stat("own", dir_fd=folder).st_mode & 0o777 == 0o604
+        assert sorted(os.listdir(folder)) == ["own", "renamed"]
+        class Log(io.FileIO):
+            pass
+        Log("log.txt", "w").write(b"new")
+        assert Path("log.txt").read_text() == "new"
+    """)
+    assert site.files() == before
+    assert (site.cwd / "log.txt").stat().st_mtime_ns == changed_ns

@@ -135,13 +135,12 @@ def test_children_of_the_warm_up_keep_their_files_when_the_next_spare_starts(sit
     assert sorted(site.files()) == ["program"]
 
 
-@pytest.mark.parametrize("site", ["overlay"], indirect=True)
+@pytest.mark.parametrize("site", ["auto"], indirect=True)
 def test_later_mounts_of_the_host_appear(site):
     site.run("""
         from keepstep.transparent.sandbox import kernel
-        kernel.call("unshare", kernel.CLONE_NEWNS)
-        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)  # private: nothing reaches the machine
-        kernel.mount("none", "/", flags=1 << 20)  # shared, as on a host
+        kernel.call("unshare", 0x20000)  # CLONE_NEWNS
+        kernel.call("mount", "none", "/", None, 0x44000, None)  # all private: nothing reaches the machine
         (left, leaving), (mounted, mounting) = os.pipe(), os.pipe()
         if os.fork() == 0:
             sandbox.enter()
@@ -151,7 +150,7 @@ def test_later_mounts_of_the_host_appear(site):
             os._exit(not os.path.ismount(BASE / "other"))
         os.close(leaving)
         os.read(left, 1)
-        kernel.mount("tmpfs", str(BASE / "other"), "tmpfs")
+        kernel.call("mount", "tmpfs", str(BASE / "other"), "tmpfs", 0, None)
         os.write(mounting, b"x")
         assert os.wait()[1] == 0
     """)

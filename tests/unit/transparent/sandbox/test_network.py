@@ -58,7 +58,7 @@ CONTACTS = {
     "grpc": "import grpc; grpc.insecure_channel('%s:%d' % ADDRESS)",
     "grpc-aio": "import grpc; grpc.aio.insecure_channel('%s:%d' % ADDRESS)",
 }
-one_mechanism = pytest.mark.parametrize("site", ["overlay"], indirect=True)
+one_mechanism = pytest.mark.parametrize("site", ["auto"], indirect=True)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_a_drill_stops_before_it_contacts_a_service(site, service, case):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+@pytest.mark.parametrize("site", ["auto-user", "redirect-user"], indirect=True)
 def test_the_child_of_an_ordinary_users_drill_reports_its_contact(site, service):
     assert f"STOPPED {service.address}" in run_guarded(site, service, CONTACTS["spawn"])
 
@@ -123,7 +123,7 @@ def test_libraries_download_over_tls_but_do_not_upload_on_the_same_connection(si
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", ["overlay-user", "redirect"], indirect=True)
+@pytest.mark.parametrize("site", ["auto-user", "redirect"], indirect=True)
 def test_a_drill_reads_files_and_reaches_its_own_listeners(site, service):
     code = """
         import http.server
@@ -152,7 +152,7 @@ def test_a_unix_socket_is_guarded_until_the_warm_up(site, service):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+@pytest.mark.parametrize("site", ["auto-user", "redirect-user"], indirect=True)
 @pytest.mark.parametrize("package", ["multiprocessing", "multiprocess"])
 def test_the_scripts_pools_are_no_services_even_after_their_manager_has_exited(site, service, package):
     code = f"""

@@ -1,0 +1,226 @@
+"""Native code that nobody has declared, and programs, share the sandbox's view of the files."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.unit.transparent.sandbox.conftest import PRELUDE
+from tests.unit.transparent.sandbox.test_containment import FILES, OPERATIONS
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("site", ["auto-user"], indirect=True)]
+
+C = """
+#include <pthread.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <unistd.h>
+static void *work(void *unused) {
+    char name[] = "new/XXXXXX";
+    FILE *log = fopen("log.txt", "a");
+    fputs("native", log);
+    fclose(log);
+    close(mkstemp(name));
+    rename(name, "new/file");
+    rename("out/checkpoint-1", "new/moved");
+    system("rm -r 'out'");
+    return NULL;
+}
+void run(void) {
+    pthread_t thread;
+    pthread_create(&thread, NULL, work, NULL);
+    pthread_join(thread, NULL);
+}
+"""
+CPP = """
+#include <filesystem>
+#include <fstream>
+extern "C" void run() {
+    std::ofstream("log.txt", std::ios::app) << "native";
+    std::filesystem::copy("log.txt", "new/file");
+    std::filesystem::rename("out/checkpoint-1", "new/moved");
+    std::filesystem::remove_all("out");
+}
+"""
+# As on a kernel before 5.9. A Python child's operations then test the C library's hooks alone.
+WITHOUT_FILTER = "from keepstep.transparent.sandbox import children\nchildren._MIN_KERNEL = (999, 0)\n"
+
+
+def compile_library(target: Path, source: str, *options: str, language: str = "c") -> None:
+    compiler = "gcc" if language == "c" else "g++"
+    command = [compiler, "-shared", "-fPIC", "-w", *options, "-o", target, "-x", language, "-"]
+    subprocess.run(command, input=source, text=True, check=True, timeout=120)
+
+
+def run_contained(site, code: str, **variables: str) -> str:
+    site.write(FILES)
+    before = site.files()
+    output = site.run(code, **variables)
+    assert site.files() == before
+    return output
+
+
+@pytest.mark.parametrize(
+    ("language", "source", "options"),
+    [
+        pytest.param("c", C, [], id="c"),
+        pytest.param("c", C, ["-fno-plt", "-Wl,-z,now,-z,relro"], id="hardened"),
+        pytest.param("c++", CPP, ["-std=c++17"], id="c++", marks=pytest.mark.extended),
+    ],
+)
+def test_library_is_contained_while_its_caller_holds_the_gil(site, language, source, options):
+    compile_library(site.base / "library.so", source, *options, language=language)
+    code = """
+        import ctypes
+        sandbox.enter()
+        os.mkdir("new")
+        ctypes.PyDLL(shutil.copy(BASE / "library.so", "./copy.so")).run()
+        assert Path("log.txt").read_text() == "old\\nnative" and not os.path.exists("out")
+        assert sorted(os.listdir("new")) == ["file", "moved"] and Path("new/moved/model").read_text() == "1"
+    """
+    run_contained(site, code)
+
+
+@pytest.mark.parametrize("setup", ["", WITHOUT_FILTER], ids=["filter", "no-filter"])
+def test_python_child_sees_its_own_changes(site, setup):
+    child = PRELUDE.replace("from keepstep.transparent import sandbox", "") + OPERATIONS
+    code = f"{setup}sandbox.enter()\nsubprocess.run([sys.executable, '-c', {child!r}], check=True)\n"
+    run_contained(site, code + "assert sorted(os.listdir()) == ['copy', 'hard', 'link', 'out']")
+
+
+@pytest.mark.parametrize("setup", ["", WITHOUT_FILTER], ids=["filter", "no-filter"])
+def test_programs_enter_and_execute_what_the_warm_up_has_made(site, setup):
+    commands = """
+        mkdir -p build/deep; cd build/deep; test "$(/bin/pwd)" = "$BASE/cwd/build/deep"
+        cp /bin/cat .; printf '#!/bin/sh\\n./cat ../../log.txt\\n' > show; chmod +x show; ./show
+        cp -a ../../out .; tar cf all.tar out; rm -r out; tar xf all.tar; sed -i s/1/one/ out/*1/model
+        cd ../..; mv out/checkpoint-2 build; ls -l build/* > /dev/null; find . -name model | sort | xargs cat
+    """
+    code = f"{setup}sandbox.enter()\nshown = subprocess.check_output(['bash', '-ec', {commands!r}])\n"
+    output = run_contained(site, code + "assert shown == b'old\\n2one21', shown")
+    assert all(line.startswith("keepstep:") for line in output.splitlines()), output
+
+
+def test_programs_keep_their_environment(site):
+    site.run("""
+        sandbox.enter()
+        assert subprocess.check_output(["env", "env"], env={"A": "1"}) == b"A=1\\n"
+        assert subprocess.check_output("env", env={"LD_PRELOAD": "libm.so.6"}) == b"LD_PRELOAD=libm.so.6\\n"
+    """)
+
+
+def test_libraries_are_still_found_relative_to_their_caller(site):
+    loader = """
+        #include <dlfcn.h>
+        int answer(void) { return 1; }
+        int finds(void) { return dlopen("libplugin.so", RTLD_NOW) && dlsym(RTLD_DEFAULT, "answer"); }
+    """
+    compile_library(site.base / "libplugin.so", "")
+    compile_library(site.base / "loader.so", loader, "-D_GNU_SOURCE", "-Wl,-rpath,$ORIGIN")
+    site.run("import ctypes; sandbox.enter(); assert ctypes.CDLL(f'{BASE}/loader.so').finds()")
+
+
+def test_native_code_reaches_the_real_files_after_leaving(site):
+    site.write(FILES)
+    site.run("""
+        import ctypes
+        sandbox.enter()
+        libc = ctypes.CDLL(None)
+        log = libc.creat(b"log.txt", 0o644)
+        os.write(log, b"warm-up")
+        sandbox.leave()
+        os.write(log, b"rank")
+        libc.creat(b"later", 0o644)
+    """)
+    assert (site.cwd / "log.txt").read_text() == "old\nrank" and (site.cwd / "later").exists()
+
+
+def test_copy_of_a_sparse_file_keeps_its_holes(site):
+    site.run("""
+        import ctypes
+        os.pwrite(os.open("sparse", os.O_WRONLY | os.O_CREAT), b"data", 1 << 40)
+        sandbox.enter()
+        copy = ctypes.CDLL(None).open(b"sparse", os.O_RDWR)
+        assert "keepstep-sandbox" in os.readlink(f"/proc/self/fd/{copy}") and os.pread(copy, 9, 1 << 40) == b"data"
+    """)
+
+
+def test_warm_up_replaces_a_unix_socket_only_for_itself(site):
+    site.run("""
+        import socket
+        of_rank = socket.create_server("service", family=socket.AF_UNIX)
+        sandbox.enter()
+        os.remove("service")
+        own = socket.create_server("service", family=socket.AF_UNIX)
+        for server in (own, of_rank):
+            socket.socket(socket.AF_UNIX).connect("service")
+            server.setblocking(False)
+            server.accept()
+            sandbox.leave()
+    """)
+
+
+@pytest.mark.extended
+def test_real_libraries_need_no_declaration(site):
+    code = """
+        sandbox.enter()
+        import h5py, lmdb, pyarrow.fs, pyarrow.dataset, sentencepiece, tokenizers
+        os.mkdir("new")
+        with lmdb.open("new/lmdb") as database, database.begin(write=True) as transaction:
+            transaction.put(b"key", b"value")
+        assert lmdb.open("new/lmdb", readonly=True).begin().get(b"key") == b"value"
+        with h5py.File("log.txt", "w") as file:
+            file["a"] = [1]
+        assert h5py.File("log.txt")["a"][0] == 1
+        tokenizers.Tokenizer(tokenizers.models.BPE()).save("new/tokenizer.json")
+        tokenizers.Tokenizer.from_file("new/tokenizer.json")
+        table = pyarrow.table({"a": [1, 2]})
+        pyarrow.fs.LocalFileSystem().delete_dir("out")
+        pyarrow.dataset.write_dataset(table, "out/table", format="parquet")
+        assert pyarrow.dataset.dataset("out").to_table() == table
+        Path("new/text").write_text("a b c")
+        sentencepiece.SentencePieceTrainer.train(input="new/text", model_prefix="pieces", vocab_size=7)
+        assert os.path.exists("pieces.model")
+    """
+    run_contained(site, code)
+
+
+def test_open_file_that_has_escaped_is_reported(site):
+    site.run("""
+        import ctypes
+        from keepstep.transparent import notices
+        unhooked = ctypes.CDLL(None).creat
+        earlier = open("earlier", "w")
+        sandbox.enter()
+        contained = open("contained", "w")
+        unhooked(b"escaped", 0o644)
+        sandbox.leave()
+        (notice,) = notices.take_unsent()
+        assert f"{BASE}/cwd/escaped" in notice
+    """)
+
+
+def test_rank_reports_a_missing_compiler(site):
+    code = """
+        from keepstep.transparent import notices
+        from keepstep.transparent.sandbox.libc import build
+        os.defpath = str(BASE)
+        build._CACHE = BASE
+        sandbox.record_start()
+        (notice,) = notices.take_unsent()
+        assert "no C compiler" in notice
+    """
+    site.run(code)
+
+
+def test_damaged_cache_and_failing_compiler_leave_python_contained(site):
+    code = """
+        from keepstep.transparent.sandbox.libc import build
+        os.defpath = str(BASE)
+        build._CACHE = BASE
+        (BASE / build._cache_name()).write_bytes(bytes(100))
+        sandbox.enter()
+        os.remove("log.txt")
+    """
+    assert "false failed: exit code 1" in run_contained(site, code, CC=shutil.which("false"))
