@@ -139,7 +139,7 @@ def _exchange(
     endpoint = replace(parse_join(address.url)[0], named=address.named)
     if address.host not in ("", socket.gethostname()) and is_loopback(endpoint.host):
         # Whatever has that port on this machine must not be sent the token.
-        raise RequestFailed(f"the controller at {address.url} can be reached only from {address.host}")
+        raise RequestFailed(f"the controller at {address.url} is not responding to other machines")
     try:
         connection = connection_to(endpoint, address.tls, timeout_s)
     except UsageError as error:

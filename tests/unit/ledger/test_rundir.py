@@ -48,7 +48,7 @@ def test_token_is_not_sent_to_the_loopback_port_of_the_wrong_machine(tmp_path):
         with pytest.raises(BlockingIOError):
             listener.accept()
     assert status["state"] == "unreachable"
-    assert "can be reached only from gpu-7" in status["silence"]
+    assert "to other machines (it was started on gpu-7)" in status["silence"]
 
 
 def test_running_job_does_not_become_the_newest_by_writing(tmp_path):
