@@ -1,6 +1,6 @@
 """The pytest plugin that runs job tests as an ordinary user, if root has started pytest.
 
-Root passes permission checks that Keepstep's users do not, and its sandbox needs no user namespace. The test process
+Root passes permission checks that Keepstep's users do not. The test process
 itself switches, for a test and its fixtures, so that no harness can start a job as root by accident.
 """
 

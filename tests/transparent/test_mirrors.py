@@ -43,7 +43,7 @@ def rebuilt_ranks(outcome: Outcome) -> list[list[int]]:
 
 
 def assert_mirrors_share_memory(outcome: Outcome) -> None:
-    """An ordinary user's replacement is in a user namespace, from which /proc denies the agent's files."""
+    """Replacements too must be able to open the agent's files."""
     logs = [path.read_text() for path in outcome.run_dir.glob("logs/worker-*.stderr")]
     assert len(logs) > outcome.job.ranks
     assert not [line for log in logs for line in log.splitlines() if "uses TCP" in line]

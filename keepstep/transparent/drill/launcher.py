@@ -84,7 +84,7 @@ class _ForkedDrill:
             time.sleep(_EXIT_POLL_S)
 
     def exit_status(self) -> int | None:
-        """/proc would show 0, if this spare and the drill are in different user namespaces."""
+        """Ask the drill's parent, because /proc shows 0 to a process that may not trace the drill."""
         return self._server.exit_status(self.pid)
 
     def release(self) -> None:

@@ -46,6 +46,7 @@ _SYS_OPENAT2 = 437
 class _Intercepted:
     """The system calls that a filter hands over."""
 
+    writes: bool
     reads: bool
     network: bool
 
@@ -55,13 +56,17 @@ class Children:
 
     Args:
         warn: Called once if the filter cannot be installed.
+        has_hooks: Whether programs get the hooks of `libc/`.
 
     Attributes:
         exempt_threads: The threads whose programs are not contained.
     """
 
-    def __init__(self, view: View, patches: Patches, warn: Callable[[OSError], None]) -> None:
+    def __init__(
+        self, view: View, patches: Patches, warn: Callable[[OSError], None], *, has_hooks: bool
+    ) -> None:
         self._view, self._patches, self._warn = view, patches, warn
+        self._has_hooks = has_hooks
         self._starters: dict[tuple[int, _Intercepted], _Starter | None] = {}
         self.exempt_threads: set[int] = set()
         patches.function(_posixsubprocess, "fork_exec", self._fork_exec)
@@ -94,10 +99,17 @@ class Children:
         words = [os.fsdecode(word) for word in command]
         # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
         is_python = os.path.basename(words[0].partition(" ")[0]).startswith("python")
+        # A fork server starts loader workers for the rest of the job, and those create a file for every batch.
+        is_lasting = any(word.startswith("from multiprocessing.") for word in words)
         intercepted = _Intercepted(
+            writes=not (is_lasting and self._has_hooks),
             reads=not is_python,
             network=guard.watches_program(["sh", "-c", *words] if is_system else words),
         )
+        for cache in self._view.places.caches():  # the script may have moved them
+            self._view.on_shared(cache)
+        if not intercepted.writes and not intercepted.network:
+            return start()
         key = (os.getpid(), intercepted)
         if key not in self._starters:
             try:
@@ -207,16 +219,19 @@ def _install_filter(intercepted: _Intercepted) -> int:
     identifier, seccomp, numbers = syscalls.ARCHITECTURE
     allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
     code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, identifier), allow]
-    code += [(_LOAD, 0, 0, 16), (_JUMP_IF_EQUAL, 0, 1, kernel.UNFILTERED & 0xFFFFFFFF), allow]
-    code += [(_JUMP_IF_EQUAL, 0, 3, kernel.FILTER_PROBE & 0xFFFFFFFF), (_LOAD, 0, 0, 0)]
-    code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CLOSE), (_RETURN, 0, 0, _FAIL), (_LOAD, 0, 0, 0)]  # with error 0
+    if intercepted.writes:
+        code += [(_LOAD, 0, 0, 16), (_JUMP_IF_EQUAL, 0, 1, kernel.UNFILTERED & 0xFFFFFFFF), allow]
+        code += [(_JUMP_IF_EQUAL, 0, 3, kernel.FILTER_PROBE & 0xFFFFFFFF), (_LOAD, 0, 0, 0)]
+        code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CLOSE), (_RETURN, 0, 0, _FAIL)]  # error 0 is a success
+    code.append((_LOAD, 0, 0, 0))
     if intercepted.network:
         code += [(_JUMP_IF_EQUAL, 0, 1, syscalls.CONNECT), notify]
         address_length_offset = 16 + 8 * 5  # the length is 0 on a connected socket
         code += [(_JUMP_IF_EQUAL, 0, 4, syscalls.SEND_TO), (_LOAD, 0, 0, address_length_offset)]
         code += [(_JUMP_IF_EQUAL, 1, 0, 0), notify, allow]
-    code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
-    for number, name in numbers.items():
+    if intercepted.writes:
+        code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
+    for number, name in numbers.items() if intercepted.writes else ():
         if not intercepted.reads and name in ("open", "openat"):
             flags_offset = 16 + 8 * (1 if name == "open" else 2)
             code += [(_JUMP_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, flags_offset)]

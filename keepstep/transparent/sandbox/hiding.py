@@ -33,17 +33,14 @@ class Hiding:
     Args:
         history: The start of the job.
         is_exempt: Tells the paths that are shared with the job.
-        real: Names a file outside the overlays, whose mount points have new timestamps.
         scratch: A directory for copies of checkpoints.
     """
 
-    def __init__(
-        self, history: History, is_exempt: Callable[[str], bool], real: Callable[[str], str], scratch: str
-    ) -> None:
+    def __init__(self, history: History, is_exempt: Callable[[str], bool], scratch: str) -> None:
         self.history = history
         self.rank: int | None = None
         self.enabled = True
-        self._is_exempt, self._real = is_exempt, real
+        self._is_exempt = is_exempt
         self._scratch = scratch
         self.start_directory = posix.getcwd()
         self._uncovered: set[str] = set()
@@ -83,7 +80,7 @@ class Hiding:
         started_ns = self.history.started_ns
         if found.st_ctime_ns < started_ns or self._is_never_hidden(path):
             return None
-        born_ns = kernel.birth_time_ns(self._real(path)) or _oldest_change_ns(self._real(path))
+        born_ns = kernel.birth_time_ns(path) or _oldest_change_ns(path)
         if born_ns < started_ns or path_key(path) in self.history.preceding:
             return None
         if self.history.was_staged(born_ns, found.st_mtime_ns):
@@ -141,7 +138,7 @@ class Hiding:
             return False
         # Prepared data may take hours to make again, and a small file next to it often marks it as complete.
         if folder not in self._has_data:
-            self._has_data[folder] = _holds_prepared_data(self._real(folder), commit_ns)
+            self._has_data[folder] = _holds_prepared_data(folder, commit_ns)
         return not self._has_data[folder]
 
     def looks_empty(self, folder: str) -> bool:
@@ -159,7 +156,7 @@ class Hiding:
     def _is_output(self, folder: str, *, or_small: bool) -> bool:
         """Whether a directory has changed since the first commit point, or is cheap for rank 0 to fill again."""
         assert self.history.first_commit_ns is not None
-        pending, entries, size_bytes = collections.deque([self._real(folder)]), 0, 0
+        pending, entries, size_bytes = collections.deque([folder]), 0, 0
         while pending:
             for path, found in _first_entries(pending.popleft()):
                 if found.st_mtime_ns >= self.history.first_commit_ns and not self._is_never_hidden(path):

@@ -45,7 +45,9 @@ class _Sandbox:
         self.before_leaving: list[Callable[[], None]] = []
         self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
-        self._children = Children(self.view, self._patches, self._warn_of_programs)
+        self._children = Children(
+            self.view, self._patches, self._warn_of_programs, has_hooks=self._hooks is not None
+        )
         self._patches.spread()
         native.install(functools.partial(native.open_in, self.view), self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)

@@ -49,9 +49,9 @@ class View:
         }
         self._caches = places.caches()
         self._shared_caches: set[str] = set()
-        #: Called with each cache at its first use.
+        #: Tells native code of a cache, at the latest when Python first uses it.
         self.on_shared: Callable[[str], None] = lambda folder: None
-        self.hiding = Hiding(history, self._is_exempt, lambda path: path, f"{places.data}/pinned")
+        self.hiding = Hiding(history, self._is_exempt, f"{places.data}/pinned")
         #: Once hiding has ended: when each real file or directory that the script has read was last changed.
         self.consulted: dict[str, int] = {}
         self._forgiven: set[str] = set()

@@ -57,8 +57,7 @@ def own_descriptor(path: str) -> int | None:
 def open_file(file: MirrorFile, request_file: RequestFile | None = None) -> int:
     """Open the file of another process of the same user, and return its descriptor. Raises OSError.
 
-    An ordinary user's warm-up leaves a replacement in a user namespace, from which /proc denies that.
-    It then asks the agent through `request_file`.
+    /proc may deny that, for example to a worker in a user namespace. It then asks the agent through `request_file`.
     """
     path = f"/proc/{file.pid}/fd/{file.descriptor}"
     try:

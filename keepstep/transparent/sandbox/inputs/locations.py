@@ -54,6 +54,7 @@ def owner_of(path: str, directory: str) -> FileOwner:
         return FileOwner.RUNTIME
     if path.startswith(library_folders()):
         return FileOwner.INSTALLATION
+    paths.mounts().note_use(path)
     canonical = resolved(path)
     if canonical.startswith(library_folders()):
         return FileOwner.INSTALLATION
@@ -91,7 +92,7 @@ def _is_compiler_cache(cache: str) -> bool:
     """Tell the kind of one of the configured caches. A compiler names its thousands of files after their sources."""
     configured = filter(None, map(os.environ.get, _COMPILER_VARIABLES))
     return _COMPILER_CACHE.search(cache) is not None or any(
-        resolved(os.path.abspath(os.path.expanduser(folder))) == cache for folder in configured
+        paths.mounts().resolve(os.path.expanduser(folder)) == cache for folder in configured
     )
 
 

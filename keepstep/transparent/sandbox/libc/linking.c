@@ -5,9 +5,9 @@
 #include <sys/mman.h>
 
 #if defined(__x86_64__)
-enum { JUMP_SLOT = R_X86_64_JUMP_SLOT };
+enum { JUMP_SLOT = R_X86_64_JUMP_SLOT, GLOBAL_SLOT = R_X86_64_GLOB_DAT };
 #elif defined(__aarch64__)
-enum { JUMP_SLOT = R_AARCH64_JUMP_SLOT };
+enum { JUMP_SLOT = R_AARCH64_JUMP_SLOT, GLOBAL_SLOT = R_AARCH64_GLOB_DAT };
 #else
 #error "only x86-64 and AArch64 are supported"
 #endif
@@ -92,9 +92,10 @@ static void patch_table(const struct dl_phdr_info *library, long table_tag, long
         struct hook *hook = symbol->st_name && !symbol->st_shndx ? hook_named(names + symbol->st_name) : NULL;
         if (!hook || (is_interpreter && !hook->applies_to_interpreter)) continue;
         void **slot = (void **)(library->dlpi_addr + table[index].r_offset);
-        /* A jump slot may not be bound yet. Another may be a variable, to which the library has assigned since. */
-        bool is_original = ELF64_R_TYPE(table[index].r_info) == JUMP_SLOT || (*slot && *slot == hook->original);
-        if (is_original && *slot != hook->replacement) write_slot(library, slot, hook->replacement);
+        /* A slot may be unbound, or bound to an older version. Anything else is a variable, which may have changed. */
+        int type = ELF64_R_TYPE(table[index].r_info);
+        bool is_original = type == JUMP_SLOT || type == GLOBAL_SLOT || *slot == hook->original;
+        if (is_original && *slot && *slot != hook->replacement) write_slot(library, slot, hook->replacement);
     }
 }
 

@@ -103,7 +103,7 @@ class _Guard:
                 socket.socket.bind(sock, address)
                 return
         original(sock, address)
-        self.owner.listeners.note_bound(sock)
+        self.owner.listeners.note_bound(sock, address)
 
     def _connect(self, original: Any, sock: socket.socket, address: Any) -> Any:
         peer = SocketAddress.from_argument(sock, address)

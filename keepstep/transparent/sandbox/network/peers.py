@@ -75,9 +75,11 @@ class ScriptListeners:
     script_pid: int
     folder: str
 
-    def note_bound(self, sock: socket.socket) -> None:
-        """Record a socket that this process has just bound."""
-        if (address := SocketAddress.from_argument(sock, sock.getsockname())) is not None:
+    def note_bound(self, sock: socket.socket, requested: Any) -> None:
+        """Record a socket that this process has just bound to the `requested` address."""
+        # A Unix socket in the sandbox has another name for the kernel.
+        name = requested if sock.family == socket.AF_UNIX and requested else sock.getsockname()
+        if (address := SocketAddress.from_argument(sock, name)) is not None:
             self._record(address, {f"socket:[{socket_inode(sock.fileno())}]"})
 
     def is_service(self, peer: SocketAddress) -> bool:

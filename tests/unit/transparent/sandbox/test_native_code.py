@@ -102,6 +102,21 @@ def test_programs_enter_and_execute_what_the_warm_up_has_made(site, setup):
     assert all(line.startswith("keepstep:") for line in output.splitlines()), output
 
 
+def test_fork_server_is_contained_without_a_lasting_filter(site):
+    code = """
+        import multiprocessing
+        sandbox.enter()
+        def filters(status):
+            return [line for line in status.splitlines() if line.startswith("Seccomp")]
+        status = Path("/proc/self/status")
+        with multiprocessing.get_context("forkserver").Pool(1) as pool:
+            pool.apply(os.remove, ["log.txt"])
+            assert filters(pool.apply(status.read_text)) == filters(status.read_text())
+        assert not os.path.exists("log.txt")
+    """
+    run_contained(site, code)
+
+
 def test_programs_keep_their_environment(site):
     site.run("""
         sandbox.enter()
@@ -182,6 +197,19 @@ def test_real_libraries_need_no_declaration(site):
         Path("new/text").write_text("a b c")
         sentencepiece.SentencePieceTrainer.train(input="new/text", model_prefix="pieces", vocab_size=7)
         assert os.path.exists("pieces.model")
+    """
+    run_contained(site, code)
+
+
+def test_own_socket_in_a_new_directory_is_no_service(site):
+    code = """
+        import socket
+        from keepstep.transparent.sandbox.network import guard
+        sandbox.enter()
+        guard.install(sys.exit, sandbox.scratch_directory(), is_drill=True)
+        os.mkdir("new")
+        server = socket.create_server("new/own", family=socket.AF_UNIX)
+        socket.socket(socket.AF_UNIX).connect("new/own")
     """
     run_contained(site, code)
 
