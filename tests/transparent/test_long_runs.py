@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import random
+import re
 import signal
+import zlib
 from dataclasses import replace
 
 import pytest
@@ -125,6 +129,7 @@ def test_rotation_of_the_start_checkpoint_costs_no_step(tmp_path, layout):
     job = continuing(tmp_path, replace(JOB, arguments=["60", layout]), ["5", layout])
     outcome = check(tmp_path, job, [Kill(8), Drills(), Kill(18, ranks=(0,))])
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
+    assert "a newer checkpoint stands in for it" in outcome.incidents[-1]["changed_inputs"][0]
 
 
 def test_resume_survives_the_loss_of_its_start_checkpoint_and_configuration(tmp_path):
@@ -179,3 +184,47 @@ def test_spare_that_has_read_an_edit_during_the_setup_starts_again(tmp_path):
     outcome = run_protected(tmp_path / "job", job, [Drills(), Kill(4)])
     assert_equivalent(baseline, outcome)
     assert "has read another version of a file than the ranks" in outcome.console
+
+
+WITH_SECRETS = b"""
+import pathlib
+from site_settings.secrets import keys
+assert keys.WORD and keys.other_word() and pathlib.Path("hf_token").read_text()
+"""
+KEYS = b"WORD = 'swordfish'\ndef other_word():\n    return 'swordfish too'\n"
+
+
+def stored_bytes(folder):
+    """Return the contents of all files, and of the compressed texts in them."""
+    found = [b"\n".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())]
+    for packed in re.findall(rb"eA[A-Za-z0-9+/]{8,}=*", found[0]):
+        with contextlib.suppress(ValueError, zlib.error):
+            found.append(zlib.decompress(base64.b64decode(packed)))
+    return b"".join(found)
+
+
+def test_secrets_are_renewed_at_no_cost_and_reach_no_checkpoint(tmp_path):
+    module = "site_settings/secrets/keys.py"
+    inputs = INPUTS | {
+        "network.py": NETWORK + WITH_SECRETS,
+        module: KEYS,
+        "hf_token": b"hf_swordfish0123456789",
+    }
+    job = replace(
+        JOB, arguments=["60"], inputs=inputs, ignored=tuple(inputs), checkpoints=tmp_path / "snapshots"
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    renewal = replace_files(3, {"hf_token": b"hf_swordfish9876543210"})
+    stop = Stop(12, number=signal.SIGTERM, launcher_only=True)
+    first = run_protected(tmp_path / "first", job, [renewal, Drills(), Kill(6), stop])
+    assert first.incidents[0]["bit_exact"], first.describe()
+    assert first.incidents[0]["changed_inputs"] == [
+        "the file hf_token differs at most in what looks like a secret"
+    ]
+    stored = stored_bytes(job.checkpoints)
+    assert (NETWORK in stored, b"swordfish" in stored) == (True, False)
+
+    (first.outputs / module).write_bytes(KEYS.replace(b"swordfish", b"hunter"))
+    second = run_protected(tmp_path / "second", replace(job, inputs={}), [], after=first)
+    assert module in second.console, second.describe()
+    assert_continues(baseline, first, second)

@@ -28,10 +28,12 @@ class ServerClock(NamedTuple):
 
     Attributes:
         offset_ns: How far it is at least ahead of this node's clock, or behind if negative.
+        error_ns: By how much more it may be, for the time that the measurement took and the timestamps' resolution.
         stamps_job_directory: Whether the working directory is on the same file system.
     """
 
     offset_ns: int = 0
+    error_ns: int = 0
     has_whole_seconds: bool = False
     stamps_job_directory: bool = False
 
@@ -67,9 +69,10 @@ def server_clock() -> ServerClock:
         with contextlib.suppress(OSError):
             posix.unlink(probe)
     has_whole_seconds = found.st_mtime_ns % SECOND_NS == 0
-    latest_ns = found.st_mtime_ns + (SECOND_NS if has_whole_seconds else 0)
+    latest_ns = found.st_mtime_ns + (SECOND_NS if has_whole_seconds else _TICK_NS)
     offset_ns = max(found.st_mtime_ns - after_ns, 0) + min(latest_ns - before_ns, 0)
-    clock = ServerClock(offset_ns, has_whole_seconds, stamps_job_directory)
+    error_ns = min(after_ns - before_ns, SECOND_NS) + latest_ns - found.st_mtime_ns + _TICK_NS
+    clock = ServerClock(offset_ns, error_ns, has_whole_seconds, stamps_job_directory)
     if clock.is_far_off:
         notices.add(
             f"the clock of the run directory's file server differs from a node's by more than "
@@ -99,8 +102,7 @@ def dividing_time_ns(folders: Iterable[str] = ()) -> int:
     )
     offsets_ns = [clock.correction_ns]
     if clock.offset_ns and (clock.correction_ns or not clock.is_far_off):
-        error_ns = 2 * _TICK_NS + (SECOND_NS if clock.has_whole_seconds else 0)
-        offsets_ns.append(clock.offset_ns + (error_ns if clock.offset_ns > 0 else -error_ns))
+        offsets_ns.append(clock.offset_ns + (clock.error_ns if clock.offset_ns > 0 else -clock.error_ns))
     now_ns = _now_ns()
     dividing_ns = now_ns + max(offsets_ns)
     if has_whole_seconds:

@@ -75,7 +75,7 @@ class InputCheck:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.record = InputRecord()
-        self.versions = FileVersions()
+        self.versions = FileVersions(directory)
         self.rotations = start_checkpoints.Rotations()
         # By the part of its path within site-packages, since a node may have a library in another place.
         self._loaded_libraries: dict[str, str] = {}

@@ -7,8 +7,10 @@ from typing import NamedTuple
 from keepstep.core.worker.input_policy import FileChange
 from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.inputs import credentials
+from keepstep.transparent.sandbox.inputs.locations import FileOwner, owner_of
 from keepstep.transparent.sandbox.inputs.record import (
     KEYED,
+    WHOLE,
     WITHOUT_SECRETS,
     FileStamp,
     InputFile,
@@ -36,7 +38,8 @@ class FileVersions:
         opens_files: Whether to bypass cached attributes, as a warm-up must. A rank can wait until they expire.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
         self.loaded: dict[str, FileStamp] = {}
         self.started_ns = 0
         self.opens_files = False
@@ -86,14 +89,21 @@ class FileVersions:
         grown_bytes = stamp.size_bytes - file.stamp.size_bytes
         if grown_bytes < 0 or (grown_bytes and not may_grow):
             return FileChange.CHANGED
-        # Samples are good evidence for a copy on another node, but not for a file that was seen to be rewritten.
-        is_rewritten = stamp.modified_ns not in (first_seen.modified_ns, file.stamp.modified_ns)
-        is_sampled = file.samples > 0 and file.kind is not InputKind.LIBRARY
-        if is_rewritten and is_sampled and not grown_bytes and not has_held_inode:
+        if not (grown_bytes or has_held_inode) and self._outweighs_samples(path, file, stamp, first_seen):
             return FileChange.CHANGED
         if digest_of(path, file.stamp.size_bytes, file.samples) != file.digest:
             return FileChange.CHANGED
         return FileChange.GROWN if grown_bytes else FileChange.NONE
+
+    def _outweighs_samples(self, path: str, file: InputFile, stamp: FileStamp, first_seen: FileStamp) -> bool:
+        """Samples are good evidence for a copy on another node, but not for a file that was seen to be rewritten."""
+        if file.samples == WHOLE or stamp.modified_ns in (first_seen.modified_ns, file.stamp.modified_ns):
+            return False
+        # An installer writes equal files again, and so does a library that fills its cache in a warm-up.
+        return (
+            file.kind is not InputKind.LIBRARY
+            and owner_of(path, self._directory) is not FileOwner.LIBRARY_CACHE
+        )
 
     def has_read_other(self, path: str, file: InputFile, change: FileChange) -> bool:
         """Return whether this process has read a version that is not known to equal the rank's.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import time
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from keepstep.transparent.sandbox.inputs.locations import FileOwner, owner_of
 from tests.unit.transparent.sandbox.test_inputs import RANK, WARM_UP, any_site, listed, run  # noqa: F401
-
-pytestmark = pytest.mark.slow
 
 SETUP = """
     import importlib.util, json, mmap
@@ -95,6 +95,7 @@ TABLE = {
     Case("lib/python3/tokens.bin", "large"): "reported",
     Case("lib/python3/model.py", use="import"): "reported",
     Case("secrets/tokens.bin", "large", "map"): "reported",
+    Case("train.yaml", "large", "map"): "reported",
     Case("tokens.lock", "large"): "reported",
     Case("x-packages/labels.txt"): "supplied",
     Case("kv_cache/attention.py", use="import"): "supplied",
@@ -110,5 +111,83 @@ TABLE = {
 }
 
 
+@pytest.mark.slow
 def test_each_change_has_the_outcome_in_the_table(any_site):  # noqa: F811
     assert outcomes(any_site, list(TABLE)) == TABLE
+
+
+FOLDERS = """data x-packages site-packages dist-packages librispeech lib lib/python3.11 usr/share etc run proc dev/shm .git
+    .cache cache hub_cache cache-1 __pycache__ .triton torchinductor_ann wandb secrets .ssh credentials keepstep tmp
+    checkpoint-100 models logs .hidden données""".split()  # noqa: SIM905
+STEMS = """tokens answer_key train-0 literature metamath cookie_recipes config trainer_state last model cache-1f
+    _remote_module_x events.out.tfevents id_rsa""".split()  # noqa: SIM905
+CHECKPOINT_SUFFIXES = (".pt", ".safetensors", ".pkl", ".npz")
+SUFFIXES = (
+    "",
+    ".bin",
+    ".json",
+    ".yaml",
+    ".py",
+    ".pyc",
+    ".so",
+    ".lock",
+    ".token",
+    ".env",
+    ".pem",
+    *CHECKPOINT_SUFFIXES,
+)
+SITUATIONS = [
+    (size, use, change)
+    for size, use in [
+        ("small", "read"),
+        ("large", "read"),
+        ("small", "map"),
+        ("large", "map"),
+        ("small", "import"),
+    ]
+    for change in ("replace", "remove")
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 6))]
+)
+def test_no_name_makes_a_change_silent(any_site, seed):  # noqa: F811
+    draw = random.Random(seed)
+    cases = {}
+    for folder in FOLDERS:
+        for size, use, change in SITUATIONS:
+            parts = [folder, *draw.sample(FOLDERS, draw.randrange(2))]
+            draw.shuffle(parts)
+            name = draw.choice(STEMS) + (".py" if use == "import" else draw.choice(SUFFIXES))
+            cases[Case("/".join([*parts, name]), size, use, change)] = None
+    found = outcomes(any_site, list(cases))
+    assert [case for case, outcome in found.items() if outcome == "silent"] == []
+    # Only these keep the label `bit_exact`, because the restore compares the tensors that were loaded from them.
+    for case in (case for case, outcome in found.items() if outcome == "listed"):
+        assert case.name.endswith(CHECKPOINT_SUFFIXES) and case.use == "read", case
+    for case in (case for case in cases if (case.use, case.change) == ("map", "replace")):
+        assert found[case] in ("reported", "unverified"), case
+
+
+@pytest.mark.parametrize(
+    ("path", "owner"),
+    [
+        ("/librispeech/train.bin", FileOwner.USER),
+        ("/usr/library/train.bin", FileOwner.USER),
+        ("/run/media/ann/train.bin", FileOwner.USER),
+        ("/dev/shm/torch_data/train.bin", FileOwner.USER),
+        ("/usr/share/job/train.bin", FileOwner.USER),
+        ("/etc/job/train.yaml", FileOwner.USER),
+        ("/etc/hostname", FileOwner.SYSTEM),
+        ("/lib64/table.bin", FileOwner.SYSTEM),
+        ("/volume/hub/refs/main", FileOwner.LIBRARY_CACHE),
+        ("/volume/compiled/kernel.json", FileOwner.RUNTIME),
+        pytest.param(pytest.__file__, FileOwner.INSTALLATION, id="installed"),
+    ],
+)
+def test_only_directories_that_are_really_in_use_have_another_owner(path, owner, monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", "/volume/hub")
+    monkeypatch.setenv("TRITON_CACHE_DIR", "/volume/compiled")
+    assert owner_of(path, "/usr/share/job") is owner

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import hashlib
 import os
 import queue
 import random
@@ -15,10 +16,12 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.transparent import notices
+from keepstep.transparent.sandbox import kernel
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs import credentials, recording, watch
-from keepstep.transparent.sandbox.inputs.differences import after_warm_up
-from keepstep.transparent.sandbox.inputs.record import InputRecord, unpack
+from keepstep.transparent.sandbox.inputs.differences import after_resume, after_warm_up
+from keepstep.transparent.sandbox.inputs.record import WHOLE, InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
 from keepstep.worker.process import mode, storage_errors
 from tests.support.waiting import wait_until
@@ -145,6 +148,12 @@ def test_credentials_are_read_afresh_and_never_stored(any_site):
     assert b"s3cret" not in stored_texts(any_site)
     change(any_site, "sed -i s/1/22/g *")
     assert run(any_site, WARM_UP, setup) == (expected, [])
+    by_name = "the file hf_token has changed, and is taken for a credential or a tool's own file"
+    by_form = [
+        f"the file {name} differs at most in what looks like a secret"
+        for name in ("login.json", "train.yaml")
+    ]
+    assert listed(any_site) == ([by_name, *by_form], [by_name])
     change(any_site, "sed -i s/8/9/ train.yaml")
     [difference] = run(any_site, WARM_UP, setup)[1]
     assert difference == "the file train.yaml has changed, and is not stored because it holds a secret"
@@ -188,6 +197,8 @@ def test_rotated_checkpoint_is_replaced_by_the_oldest_complete_one_of_the_job(si
         checkpoint(step)
     change(site, "rm -r out/checkpoint-10; truncate -s 99 out/checkpoint-20/model-20.pt")
     assert run(site, WARM_UP, setup) == ([10, "30", "30", "10"], [])
+    text = "the file out/checkpoint-10/{} is missing, and a newer checkpoint stands in for it"
+    assert listed(site) == ([text.format("model-10.pt"), text.format("meta.json")], [])
 
 
 @slow
@@ -219,6 +230,7 @@ def test_large_files_differ_unless_they_are_equal_copies_or_have_grown(any_site)
     change(any_site, "rm part-1.bin; echo x | dd of=patched.bin bs=1 seek=999999 conv=notrunc status=none")
     differences = ["the file patched.bin has changed", "the file part-1.bin is missing"]
     assert run(any_site, WARM_UP, setup) == ([1, 1, 1], differences)
+    assert listed(any_site) == (["the file grown.bin has grown"], [])
 
 
 @slow
@@ -248,6 +260,19 @@ def test_file_that_a_child_process_holds_differs_once_it_is_replaced(any_site):
     assert run(any_site, WARM_UP, "result = None")[1] == ["the file replaced.bin has changed"]
 
 
+@slow
+def test_node_without_the_ranks_caches_and_settings_stays_verified(any_site):
+    names = ["../home/.cache/huggingface/hub/refs/main", "../home/.config/tool", ".git/HEAD"]
+    any_site.write(dict.fromkeys(names, "old"))
+    setup = f"result = [open(name).read() for name in {names} if os.path.exists(name)]"
+    run(any_site, RANK, setup)
+    assert b"old" not in stored_texts(any_site)
+    change(any_site, "rm -r ../home/.cache; echo new | tee ../home/.config/tool >.git/HEAD")
+    assert run(any_site, WARM_UP, setup) == (["new\n", "new\n"], [])
+    changes, unverified = listed(any_site)
+    assert len(changes) == 3 and not unverified
+
+
 @pytest.fixture
 def inputs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -255,11 +280,13 @@ def inputs(tmp_path, monkeypatch):
     monkeypatch.setattr(storage_errors, "find_lost_directory", storage_errors.find_lost_directory)
     inputs = ProcessInputs()
     inputs.reads.recording = recording.InputRecording(inputs.known.own, str(tmp_path), started_ns=2**63)
+    inputs.known.use_times_of(History(2**63))
     return inputs
 
 
 def read_files(inputs, files):
     for name, data in files.items():
+        Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_bytes(data)
         inputs.reads.note_read(os.path.abspath(name))
     inputs.reads.end_setup()
@@ -288,6 +315,15 @@ def test_sampled_file_differs_once_it_is_seen_to_be_rewritten(inputs, monkeypatc
     Path("tokens.bin").write_bytes(LARGE[:5000] + b"xx" + LARGE[5002:])  # between two samples
     os.utime("tokens.bin", (1, 1))
     assert after_warm_up(inputs.known).reported == ["the file tokens.bin has changed"]
+
+
+def test_library_may_write_an_equal_file_to_its_cache_again(inputs, monkeypatch):
+    monkeypatch.setenv("HF_DATASETS_CACHE", os.path.abspath("datasets"))
+    read_files(inputs, {"datasets/train.arrow": LARGE})
+    replace_file("datasets/train.arrow", LARGE)
+    assert not any(after_warm_up(inputs.known))
+    replace_file("datasets/train.arrow", LARGE[::-1])
+    assert after_warm_up(inputs.known).unverified
 
 
 def test_rank_stores_only_the_contents_that_rank_0_lacks(inputs, monkeypatch):
@@ -351,3 +387,121 @@ def test_ranks_of_a_large_job_share_the_checks(inputs, monkeypatch):
         rounds.run()
     assert len(checked) == len(set(checked)) == 200
     assert len(checked) / 50 * 2048 / rounds.interval_s <= 128  # per second, for the whole job
+
+
+def replace_file(name, data):
+    Path("new").write_bytes(data)
+    os.utime("new", ns=(time.time_ns(),) * 2)  # file times are coarse
+    os.replace("new", name)
+
+
+@pytest.fixture
+def added_notices(monkeypatch):
+    added = []
+    monkeypatch.setattr(notices, "add", added.append)
+    return added
+
+
+def test_large_files_are_sampled_once_the_budget_for_hashing_is_used_up(inputs, monkeypatch):
+    monkeypatch.setattr(recording, "MAX_HASHED_BYTES", 2 * len(LARGE))
+    monkeypatch.setattr(recording, "MAX_WELL_SAMPLED_FILES", 1)
+    read_files(inputs, {f"{number}.bin": LARGE for number in range(4)})
+    assert [file.samples for file in inputs.known.own.files.values()] == [WHOLE, WHOLE, 32, 3]
+
+
+def test_held_file_that_has_vanished_is_passed_over(inputs):
+    Path("shard.pt").write_bytes(b"data")
+    with open("shard.pt", "rb") as file:
+        os.remove("shard.pt")
+        inputs.reads.note_held(file, "shard.pt", "shard.pt")
+        assert inputs.reads.held.page() == b"{}"
+    assert not inputs.known.problems
+
+
+def test_limit_on_files_is_named_and_spares_code(inputs, monkeypatch, added_notices):
+    monkeypatch.setattr(recording, "MAX_FILES", 2)
+    read_files(inputs, dict.fromkeys(["1.txt", "2.txt", "3.txt", "4.txt", "model.py"], b"1"))
+    assert [name for name, file in inputs.known.own.files.items() if not file.is_held] == [
+        "1.txt",
+        "2.txt",
+        "model.py",
+    ]
+    [notice] = added_notices
+    assert "more than 2 small data files" in notice
+
+
+@pytest.mark.parametrize(
+    "name", ["secrets/keys.py", "secrets/state.pkl", ".secrets/train.yaml", "linked/word"]
+)
+def test_neither_contents_nor_a_plain_digest_are_kept_from_under_secrets(inputs, name):
+    os.mkdir("secrets")
+    os.symlink("secrets", "linked")
+    read_files(inputs, {name: b"swordfish"})
+    assert not inputs.known.own.contents
+    assert inputs.known.own.files[name].digest not in hashlib.sha256(b"swordfish").hexdigest()
+    replace_file(name, b"swordfish")  # as on a node with its own copy
+    assert not any(after_warm_up(inputs.known))
+    replace_file(name, b"hunter")
+    differences = after_warm_up(inputs.known)
+    assert name in differences.listed[0] and not differences.reported
+
+
+def test_resume_names_changed_files_that_were_not_taken_for_configuration(inputs):
+    small = ["labels.txt", "answer_key.json", "token_cache/train.yaml", "secrets/keys.py"]
+    read_files(inputs, dict.fromkeys([*small, "same.txt"], b"1") | {"train-0.pt": LARGE, "tokens.bin": LARGE})
+    for name in [*small, "train-0.pt", "tokens.bin"]:
+        replace_file(name, b"22")
+    resumed = after_resume(inputs.known, b"{}")
+    assert resumed.other_changes == [*small, "train-0.pt"]
+    assert resumed.data_changes == ["the file tokens.bin has changed"]
+
+
+def test_equal_inode_does_not_vouch_for_a_held_file_without_a_birth_time(inputs, monkeypatch):
+    monkeypatch.setattr(kernel, "birth_time_ns", lambda path, follow: None)
+    Path("tokens.bin").touch()
+    with open("tokens.bin", "rb"):
+        read_files(inputs, {"tokens.bin": LARGE})
+    os.utime("tokens.bin", (1, 1))
+    assert not after_warm_up(inputs.known).reported
+    Path("tokens.bin").write_bytes(LARGE[::-1])  # looks like a new file that has got the same number
+    assert after_warm_up(inputs.known).reported == ["the file tokens.bin has changed"]
+
+
+@pytest.mark.parametrize(("written", "is_named"), [("metrics.csv", True), ("train-1.pt", False)])
+def test_overwritten_tensors_are_named_unless_the_script_has_saved_them(
+    inputs, added_notices, written, is_named
+):
+    read_files(inputs, {"train-1.pt": LARGE})
+    inputs.known.shared = InputRecord()
+    rank = watch.RankInputs(inputs, worker=1, rank=1, world_size=2, send=lambda message: None)
+    rank.completed(History(1, 2).encode())
+    rank.note_write(os.path.realpath(written))
+    replace_file("train-1.pt", b"other")
+    rank._rounds.run()
+    rank._name_replaced_checkpoints()
+    assert any("train-1.pt has changed" in text for text in added_notices) == is_named
+
+
+@slow
+def test_warm_up_sees_a_change_behind_cached_attributes(file_server, inputs):
+    folder = file_server.mount("node", cache_s=600, stable_inodes=False).path
+    files = {"labels.txt": b"old", "tokens.bin": LARGE}
+    read_files(inputs, {folder / name: data for name, data in files.items()})
+    inputs.known.check.versions.loaded.clear()
+    for name, data in files.items():
+        os.stat(folder / name)
+        (file_server.root / name).write_bytes(b"new!")
+        assert os.stat(folder / name).st_size == len(data)
+    inputs.start_supplying(os.path.abspath("scratch"))
+    inputs.imports.stop()
+    assert Path(inputs.supply.stand_in(f"{folder}/labels.txt", opens=True)).read_bytes() == b"old"
+    [difference] = after_warm_up(inputs.known).reported
+    assert difference.endswith("tokens.bin has changed")
+
+
+def test_new_inode_numbers_are_no_change(inputs):
+    read_files(inputs, {"tokens.bin": LARGE})
+    loaded = inputs.known.check.versions.loaded
+    path = os.path.abspath("tokens.bin")
+    loaded[path] = loaded[path]._replace(inode=1)
+    assert not any(after_warm_up(inputs.known))

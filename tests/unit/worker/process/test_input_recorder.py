@@ -11,8 +11,9 @@ import pytest
 import torch
 import yaml
 
+from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.patching.patches import Patches
-from keepstep.worker.process import input_recorder
+from keepstep.worker.process import input_recorder, mode
 from keepstep.worker.process.input_recorder import InputRecorder
 from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, conceal_arguments
 
@@ -20,6 +21,7 @@ from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, 
 @pytest.fixture(autouse=True)
 def _in_project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mode, "_chosen", "")  # another test of this process may have called keepstep.init()
 
 
 def record(setup, *arguments, saved=None):
@@ -76,6 +78,24 @@ def test_outputs_and_files_of_libraries_are_no_inputs():
         now = record(setup, "results.json")
         assert not saved.changes(now)
         saved = saved.after_resume(now, applied=True)
+
+
+def test_model_aware_resume_names_files_that_were_not_taken_for_configuration(monkeypatch):
+    def setup():
+        return [Path(name).read_text() for name in names]
+
+    def prepare(version):
+        write(str(version), *names)
+        os.utime("secrets/word", (version, version))
+
+    monkeypatch.setattr(mode, "_chosen", MODEL_AWARE)
+    names = ("rates.txt", "token_cache/train.yaml", "site-packages/train.yaml", "secrets/word")
+    prepare(1)
+    saved = record(setup)
+    assert saved.files["secrets/word"] != saved.files["rates.txt"]
+    assert not saved.changes(record(setup))
+    prepare(2)
+    assert saved.changes(record(setup)) == [f"the file {name} has changed" for name in names]
 
 
 def test_added_and_removed_files_are_named_unless_they_have_moved():

@@ -1,0 +1,41 @@
+"""The rules of the input policy hold for every combination of facts and guesses."""
+
+import itertools
+
+import pytest
+
+from keepstep.core.worker.input_policy import FileChange, InputFacts, InputGuesses, InputOutcome, decide_input
+
+
+def flags(count):
+    return itertools.product((False, True), repeat=count)
+
+
+def decisions(change):
+    for values in flags(len(InputFacts._fields) - 1):
+        facts = InputFacts(change, *values)
+        for guesses in map(InputGuesses._make, flags(len(InputGuesses._fields))):
+            yield facts, guesses, decide_input(facts, guesses)
+
+
+@pytest.mark.parametrize("change", list(FileChange))
+def test_change_goes_unmentioned_only_if_the_ranks_version_is_supplied(change):
+    for facts, _, decision in decisions(change):
+        assert (decision.outcome is InputOutcome.UNCHANGED) == (change is FileChange.NONE)
+        if decision.outcome is InputOutcome.SUPPLY:
+            assert facts.can_supply
+            assert not (facts.is_held or facts.is_imported_by_children or facts.has_lost_directory)
+
+
+def test_replaced_held_file_never_leaves_a_recovery_exact():
+    for facts, _, decision in decisions(FileChange.CHANGED):
+        if facts.is_held:
+            assert decision.outcome is InputOutcome.REPORT or decision.is_unverified
+
+
+@pytest.mark.parametrize("change", [FileChange.CHANGED, FileChange.MISSING])
+def test_guess_that_averts_a_report_leaves_the_recovery_unverified(change):
+    for facts, _, decision in decisions(change):
+        is_averted = decide_input(facts, InputGuesses()).outcome is InputOutcome.REPORT
+        if is_averted and decision.outcome is InputOutcome.READ_AFRESH:
+            assert decision.is_unverified
