@@ -1,3 +1,5 @@
+"""Which paths count as caches."""
+
 import pytest
 
 from keepstep.inputs.cache_paths import is_cache

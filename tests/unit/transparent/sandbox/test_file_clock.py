@@ -27,7 +27,7 @@ def hidden_files(folder):
     (folder / "prepared").touch()
     history = History(file_clock.start_time_ns(), file_clock.dividing_time_ns())
     (folder / "output").touch()
-    hiding = Hiding(history, lambda path: False, lambda path: path, scratch=str(folder))
+    hiding = Hiding(history, lambda path: False, scratch=str(folder))
     return [
         name for name in ("prepared", "output") if hiding.hides(str(folder / name), os.stat(folder / name))
     ]
