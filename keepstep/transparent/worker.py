@@ -129,7 +129,7 @@ class TransparentWorker:
             session.groups.set_state(warming_up=True)
         if stored is not None:
             self._source = Resumption(
-                session, script, recovery, stored, self._saver.observer, self._end_takeover
+                session, script, recovery, stored, self._saver.observer, self._inputs, self._end_takeover
             )
         elif not fresh:
             rebuilder = TransparentRebuilder(session, tensors, mirror, faults)

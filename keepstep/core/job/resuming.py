@@ -215,6 +215,7 @@ def checkpoint_restored(state: JobState, event: CheckpointRestored, now_s: float
             _all_started(state, state.newest, now_s)
             if state.transparent:  # each rank has stored the snapshot that a replacement needs
                 state.end_setup()
+                state.spare_pool.schedule_refill(now_s)
 
 
 def _all_started(state: JobState, generation: Generation, now_s: float) -> None:

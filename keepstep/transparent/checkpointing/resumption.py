@@ -34,6 +34,7 @@ from keepstep.transparent.process import clocks
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import decode, is_user_module
 from keepstep.transparent.snapshot.images.image import without_data
@@ -78,6 +79,7 @@ class Resumption(StateSource):
         recovery: RecoveryThread,
         stored: StoredRank,
         observer: identity.IdentityObserver,
+        inputs: RankInputs,
         on_restored: Callable[[CommitRecord, Optimizer, RateReport | None], None],
     ) -> None:
         self._session = session
@@ -86,6 +88,7 @@ class Resumption(StateSource):
         self._generation = session.machine.generation
         self._stored = stored
         self._observer = observer
+        self._inputs = inputs
         self._on_restored = on_restored
         self._inexact_reasons = list(stored.header.doubts)
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
@@ -239,7 +242,8 @@ class Resumption(StateSource):
         route = dataclasses.replace(
             self.record.route,
             inputs=inputs,
-            files=history.encode(),
+            # Rank 0 hereby gives its history to the agents. Spares need it, and start once all ranks have loaded.
+            files=self._inputs.completed(history.encode()),
             held_files=b"{}",
             first_heaps=first_heaps,
         )
