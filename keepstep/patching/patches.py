@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import _io
+import ctypes
 import functools
+import gc
 import inspect
 import mmap
 import pkgutil
@@ -134,6 +136,18 @@ class Patches:
 
         is_static = isinstance(inspect.getattr_static(cls, name), staticmethod)
         self.assign(cls, name, staticmethod(patched) if is_static else patched)
+
+    def builtin_method(self, cls: type, name: str, replacement: Callable[..., Any]) -> None:
+        """Replace an ordinary method that an immutable class defines. It has no frame or guard around it."""
+        (attributes,) = gc.get_referents(vars(cls))
+
+        def put(value: object) -> None:
+            attributes[name] = value
+            ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyType_Modified", ctypes.pythonapi))(cls)
+
+        self._undo.append(functools.partial(put, attributes[name]))
+        _name_after_original(cls, name, replacement)
+        put(replacement)
 
     def assign(self, owner: object, name: str, replacement: object) -> None:
         """Set an attribute of a module or class. Unlike a handler, the replacement has no frame or guard around it."""

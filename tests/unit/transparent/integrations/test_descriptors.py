@@ -1,6 +1,8 @@
-"""Snapshots restore the descriptors from `os.open`, or say why they cannot."""
+"""Snapshots restore the descriptors that the script keeps, or say why they cannot."""
 
 import copy
+import gzip
+import multiprocessing
 import os
 import pickle
 import tempfile
@@ -102,6 +104,81 @@ def test_descriptor_is_printed_and_pickled_as_an_integer():
 
 
 def test_standard_library_gets_plain_integers():
-    descriptor, _ = tempfile.mkstemp(dir=".")
-    os.close(descriptor)
-    assert type(descriptor) is int
+    with tempfile.TemporaryFile(dir=".") as file:
+        assert type(file.name) is int
+    for end in multiprocessing.Pipe(duplex=False):
+        with end:
+            assert type(end.fileno()) is int
+
+
+def capture(value):
+    snapshot = Heap(InlineStorages(), isolated=True).capture((), value)
+    assert not snapshot.problems
+    return snapshot
+
+
+@pytest.mark.parametrize("mode", ["w", "wb", "w+b"])
+def test_number_of_a_file_object_follows_that_object(tmp_path, mode):
+    with open("new", mode) as file:
+        file.write(b"buffered" if "b" in mode else "buffered")
+        snapshot = capture((file.fileno(), file, file.fileno))
+    (number, restored, method), unverified = restore(snapshot)
+    with restored:
+        assert number == restored.fileno() == method() and not unverified
+        os.write(number, b", direct")
+    assert (tmp_path / "new").read_text() == "buffered, direct"
+
+
+def test_number_from_a_wrapper_leads_to_the_same_file():
+    with gzip.open("first") as file:
+        snapshot = capture(file.fileno())
+    number, _ = restore(snapshot)
+    with number.file():
+        assert os.read(number, 3) == b"012"
+
+
+def test_number_of_a_closed_file_object_leads_to_no_file():
+    with open("first") as file:
+        number = file.fileno()
+    restored, unverified = restore(capture(number))
+    assert not unverified
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(restored)
+
+
+@pytest.mark.parametrize("is_on_this_node", [True, False])
+def test_temporary_file_is_continued_or_reported(is_on_this_node):
+    descriptor, path = tempfile.mkstemp(dir=".")
+    os.write(descriptor, b"kept")
+    snapshot = capture_and_close(descriptor)
+    if not is_on_this_node:
+        os.remove(path)
+    restored, unverified = restore(snapshot)
+    assert os.pread(restored, 9, 0) == (b"kept" if is_on_this_node else b"")
+    assert not unverified if is_on_this_node else "was missing" in unverified
+    os.close(restored)
+
+
+def test_duplicate_is_an_omission_only_beside_its_source():
+    with open("first", "rb", buffering=0) as file:
+        duplicate = os.dup(file.fileno())
+        file.read(7)
+        (omission,) = capture(duplicate).omissions
+        assert "share its position" in omission
+    restored, unverified = restore(capture_and_close(duplicate))
+    with open(restored) as file:
+        assert (file.read(), unverified) == ("789", "")
+
+
+def test_saved_standard_stream_is_that_of_the_replacement():
+    restored, unverified = restore(capture_and_close(os.dup(2)))
+    assert os.path.sameopenfile(restored, 2) and not unverified
+    os.close(restored)
+
+
+def test_pipe_is_an_omission():
+    reader, writer = os.pipe()
+    with open(reader) as file:
+        for snapshot in (capture(file.fileno()), capture_and_close(writer)):
+            (omission,) = snapshot.omissions
+            assert "pipe" in omission

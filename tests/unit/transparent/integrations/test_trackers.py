@@ -37,7 +37,7 @@ if replacement:
         log(step)
         service.capture()
     finish()
-    assert not notices.take_unsent()
+    assert not (unsent := notices.take_unsent()), unsent
 else:
     for step in range(1, 5):
         log(step)
