@@ -352,6 +352,8 @@ class FileReplay:
 def is_temporary(path: str) -> bool:
     """Whether a canonical path has the name of a temporary file, or is in the system's directory for those."""
     folder, name = os.path.split(path)
+    if is_cache(name, of_tool=True):  # `.cache` is hidden, but stays
+        return False
     return bool(_TEMPORARY_NAME.search(name)) or folder == os.path.realpath(tempfile.gettempdir())
 
 

@@ -223,7 +223,7 @@ def first_import():
     if os.environ["WORKER"] == "0":  # the others have imported it in their warm-up
         os.mkdir(f"{outside}/__pycache__")
         save(f"{outside}/__pycache__/late.cpython-311.pyc.1234")
-        os.mkdir(f"{outside}/.cache")
+        os.makedirs(f"{outside}/.cache/tool")
 
 
 def log_records():
@@ -307,6 +307,11 @@ def consumed_signal():
 
 def other_operations():
     os.remove("step-1.pt" if os.environ.get("WORKER") == "0" else "step-2.pt")
+
+
+def other_name_in_a_cache():
+    os.mkdir(".cache")
+    save(f".cache/step-{os.environ['WORKER']}.pt")
 
 
 def changed_in_place():

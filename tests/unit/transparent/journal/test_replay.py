@@ -44,6 +44,7 @@ def test_effects_happen_once(tmp_path, segment):
     ("segment", "reason"),
     [
         ("other_operations", "step-1.pt` since its last step, unlike the replacement"),
+        ("other_name_in_a_cache", "step-0.pt` since its last step"),
         ("consumed_signal", "signal` since its last step"),
         ("changed_in_place", "last.pt in place"),
         ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
@@ -57,5 +58,5 @@ def test_effect_that_may_repeat_is_reported(tmp_path, segment, reason):
     runs = runs_of(segment, tmp_path)
     assert any(reason in run["reasons"] for run in runs)
     assert not [run for run in runs if "Traceback" in str(run["differs"])]
-    if segment != "other_operations":  # whose result depends on the worker
+    if not segment.startswith("other_"):  # whose results depend on the worker
         assert not [run for run in runs if run["differs"] and not run["reasons"]][:2]
