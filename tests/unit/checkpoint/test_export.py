@@ -25,7 +25,7 @@ def write(folder, *, is_sharded):
             for item in range(TENSORS)
         )
         index.add(rank, (shared | entry for entry in own))
-    index.write(folder, {f"{rank}.distcp": RANGES for rank in range(RANKS)})
+    index.write(folder, {f"{rank}.distcp": RANGES for rank in range(RANKS)}, rank=0)
 
 
 @pytest.mark.parametrize(("is_sharded", "bytes_per_entry"), [(True, 400), (False, 100)])
