@@ -1,4 +1,7 @@
-"""One launch of a job, on two emulated nodes. Each has its own uptime, /tmp and /dev/shm, which needs root."""
+"""One launch of a job, on two emulated nodes.
+
+Each has its own uptime, /tmp, /dev/shm and client of the shared storage, which needs root.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,16 @@ import secrets
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import psutil
 
 from tests.chaos.campaign.run import LIMIT_S
-from tests.chaos.campaign.world.plan import RANKS
+from tests.chaos.campaign.world.plan import RANKS, STORAGES
 from tests.support.job import KEEPSTEP, Job, free_port
 from tests.support.needs import skip_or_fail
+from tests.support.shared_storage.server import FileServer
 from tests.support.users import UID, as_user
 
 # For successive nodes. Ranks meet both more and less uptime, in recoveries and in resumes.
@@ -33,9 +37,11 @@ def require_namespaces() -> None:
 class Allocation(Job):
     """A launcher with the ranks, and a spare node. Both run as an ordinary user."""
 
-    def __init__(self, folder: Path, number: int) -> None:
-        super().__init__(folder / f"run-{number}", folder / f"console-{number}.txt", LIMIT_S)
+    def __init__(self, folder: Path, number: int, server: FileServer, storage: str) -> None:
+        super().__init__(server.root / f"run-{number}", folder / f"console-{number}.txt", LIMIT_S)
         self._folder = folder
+        self._shared = server.root
+        self._clients = [server.mount(f"{node}-{number}", **STORAGES[storage]) for node in ("head", "spare")]
         self._uptimes_days = UPTIMES_DAYS[number % len(UPTIMES_DAYS)]
         self._mounts: list[dict[str, Path]] = []  # of each node: the real place of each private folder
 
@@ -49,14 +55,28 @@ class Allocation(Job):
         ]
         spare = ["agent", "--join", address, "--spare-node", "--node", "spare", "--log-dir", f"{self.run_dir}-spare"]
         # fmt: on
-        for arguments, days in zip((head, spare), self._uptimes_days, strict=True):
+        for arguments, days, client in zip((head, spare), self._uptimes_days, self._clients, strict=True):
             mounts = {name: Path(tempfile.mkdtemp(prefix="campaign-", dir=name)) for name in PRIVATE_FOLDERS}
             self._mounts.append(mounts)
             for path in mounts.values():
                 path.chmod(0o1777)
-            command = as_user([*KEEPSTEP, *arguments], {**mounts, str(self._folder): self._folder})
+            common = {str(self._folder): self._folder, str(self._shared): client.path}
+            command = as_user([*KEEPSTEP, *arguments], mounts | common)
             uptime = [f"--{clock}={days * 86400}" for clock in ("monotonic", "boottime")]
             self.launch(["unshare", "--time", *uptime, *command], environment, cwd=project)
+
+    def refresh(self, folder: Path) -> None:
+        """Make both nodes drop the names that they have cached in a shared folder."""
+        for client in self._clients:
+            os.listdir(client.path / folder.relative_to(self._shared))
+
+    @contextlib.contextmanager
+    def hanging_storage(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for client in self._clients:
+                client.hang()
+                stack.callback(client.resume)
+            yield
 
     def clean(self, name: str) -> None:
         """Remove the user's files from a private folder of both nodes, as a logout or an epilog does."""
@@ -78,6 +98,8 @@ class Allocation(Job):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self.exit_codes()
+        for client in self._clients:
+            client.close()
         while self._mounts:
             for path in self._mounts.pop().values():
                 shutil.rmtree(path, ignore_errors=True)

@@ -11,10 +11,22 @@ RANKS = 2
 JOBS = tuple(itertools.product(("own_loop", "with_trainer", "with_lightning"), ("ddp", "fsdp")))
 EDITS = ("module", "script", "config")
 #: These must cost no step and change no weight.
-HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "uptime", "preemption")
+HARMLESS = ("rotation", *EDITS, "shm", "tmp", "outage", "hang", "uptime", "preemption")
 #: The status must name these. The weights may differ afterwards, so they come last.
 NAMED = ("upgrade", "data")
 CHANGES = (*HARMLESS, *NAMED)
+#: The switches of each node's client of the shared storage. See tests/support/shared_storage.
+STORAGES = {
+    "nfs": {"cache_s": 30, "overlays": False, "silly_rename": True},
+    "limited": {
+        "cache_s": 30,
+        "overlays": False,
+        "locks": "local",
+        "hard_links": False,
+        "stable_inodes": False,
+        "whole_seconds": True,
+    },
+}
 
 
 @dataclass(frozen=True)
@@ -29,6 +41,7 @@ class WorldRound:
 class WorldJobPlan:
     script: str
     parallel: str
+    storage: str
     rounds: tuple[WorldRound, ...]
 
     @property
@@ -36,7 +49,7 @@ class WorldJobPlan:
         return [planned.change for planned in self.rounds]
 
     def __str__(self) -> str:
-        return f"{self.script}, {self.parallel}: {' '.join(self.changes)}"
+        return f"{self.script}, {self.parallel}, {self.storage}: {' '.join(self.changes)}"
 
 
 def draw(seed: int, number: int, rounds: int, changes: Collection[str] = CHANGES) -> WorldJobPlan:
@@ -49,4 +62,6 @@ def draw(seed: int, number: int, rounds: int, changes: Collection[str] = CHANGES
         return [planned for planned in drawn if planned.change in changes]
 
     script, parallel = JOBS[number % len(JOBS)]
-    return WorldJobPlan(script, parallel, (*shuffled(HARMLESS)[:rounds], *shuffled(NAMED)))
+    # Each script and each kind of parallelism meets both storages.
+    storage = "limited" if number % 4 in (1, 2) else "nfs"
+    return WorldJobPlan(script, parallel, storage, (*shuffled(HARMLESS)[:rounds], *shuffled(NAMED)))

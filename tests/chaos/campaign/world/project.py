@@ -26,10 +26,15 @@ EDITS = {
 
 
 class Project:
-    """The working directory of a job."""
+    """The working directory of a job.
 
-    def __init__(self, folder: Path) -> None:
+    Args:
+        last_step_file: Tells the script when to end. All ranks must see it at once, so no node may cache it.
+    """
+
+    def __init__(self, folder: Path, last_step_file: Path) -> None:
         self.folder = folder
+        self.last_step_file = last_step_file
         self._unedited: dict[str, str] = {}
 
     def create(self, plan: WorldJobPlan) -> None:
@@ -46,7 +51,7 @@ class Project:
         self.write_data(seed=1)
 
     def stop_at(self, step: int) -> None:
-        self._write("last-step", str(step))
+        self._write(self.last_step_file, str(step))
 
     def own_checkpoints(self) -> set[Path]:
         return set(self.folder.glob("out/checkpoint-*"))
@@ -85,7 +90,7 @@ class Project:
         finally:
             away.rename(self.folder / "data")
 
-    def _write(self, name: str, content: str | bytes) -> None:
+    def _write(self, name: str | Path, content: str | bytes) -> None:
         """Replace a file as editors, git and rsync do."""
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -25,6 +25,7 @@ from tests.chaos.campaign.world.allocation import Allocation
 from tests.chaos.campaign.world.plan import EDITS, RANKS, WorldJobPlan, WorldRound
 from tests.chaos.campaign.world.project import LIBRARY, START_STEP, TOKENS, Project
 from tests.support.job import KEEPSTEP, spawn
+from tests.support.shared_storage.server import serving
 from tests.support.users import give_to_user
 
 SETTLING_STEPS = 3
@@ -44,8 +45,7 @@ class WorldCampaign:
         self._folder = folder
         self._totals = totals
         self._log = log
-        self._project = Project(folder / "project")
-        self._baseline = Project(folder / "baseline")
+        self._baseline = Project(folder / "baseline", folder / "baseline-last-step")
         self._allocations: list[Allocation] = []
         self._exact_until: int | None = None  # the last step before the first fault after a named change
 
@@ -55,12 +55,18 @@ class WorldCampaign:
 
     def run(self) -> None:
         """Raise AssertionError if the job fails a check."""
+        with serving(self._folder) as self._server:
+            # The campaign works on the server's own files, so its changes and reads are those of a third machine.
+            self._project = Project(self._server.root / "project", self._folder / "last-step")
+            self._run()
+
+    def _run(self) -> None:
         self._baseline.create(self._plan)
         _torchrun(self._baseline, START_STEP)
         shutil.copytree(
             self._baseline.folder,
             self._project.folder,
-            ignore=shutil.ignore_patterns("last-step", "torchrun.txt", "__pycache__"),
+            ignore=shutil.ignore_patterns("torchrun.txt", "__pycache__"),
         )
         give_to_user(self._folder)
         try:
@@ -105,7 +111,8 @@ class WorldCampaign:
         elif change == "data":
             self._project.write_data(seed=2)
             self._await_naming(TOKENS)
-        self._fault(change, planned.rank, self._kill_in_outage if change == "outage" else self._kill)
+        inject = {"outage": self._kill_in_outage, "hang": self._kill_in_hang}.get(change, self._kill)
+        self._fault(change, planned.rank, inject)
 
     def _renew_spare(self) -> None:
         """Replace the spare, which has read its code before the change."""
@@ -149,6 +156,12 @@ class WorldCampaign:
 
     def _kill_in_outage(self, rank: int) -> None:
         with self._project.without_data():
+            self._job.refresh(self._project.folder)  # or the caches could bridge the outage
+            self._kill(rank)
+            time.sleep(OUTAGE_S)
+
+    def _kill_in_hang(self, rank: int) -> None:
+        with self._job.hanging_storage():
             self._kill(rank)
             time.sleep(OUTAGE_S)
 
@@ -177,7 +190,9 @@ class WorldCampaign:
     # ---- the job's state ----
 
     def _launch(self) -> None:
-        self._allocations.append(Allocation(self._folder, len(self._allocations)))
+        self._allocations.append(
+            Allocation(self._folder, len(self._allocations), self._server, self._plan.storage)
+        )
         self._job.start(self._project.folder, _environment(self._project))
         self._settle("the start")
 
@@ -244,6 +259,7 @@ def _environment(project: Project) -> dict[str, str]:
         "PATH": os.environ["PATH"],
         "HOME": str(project.folder),
         "USER": "campaign",
+        "LAST_STEP_FILE": str(project.last_step_file),
         "PYTHONPATH": f"{project.folder / 'site-packages'}:{Path(__file__).parents[4]}",
         "CUDA_VISIBLE_DEVICES": "",
         "OMP_NUM_THREADS": "1",

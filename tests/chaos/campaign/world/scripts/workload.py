@@ -1,7 +1,8 @@
-"""The model and data that the scripts share. Each rank appends to `rank-R.txt`, until the step in `last-step`."""
+"""The model and data that the scripts share. Each rank appends to `rank-R.txt`, until the step in LAST_STEP_FILE."""
 
 import hashlib
 import json
+import os
 import time
 from pathlib import Path
 from time import monotonic
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 CONFIG = json.loads(Path("config.json").read_text())
+LAST_STEP_FILE = Path(os.environ["LAST_STEP_FILE"])
 FEATURES = 16
 BATCH_SIZE = 2
 MAX_STEPS = 10_000
@@ -65,7 +67,7 @@ def end_step(model, step):
     previous_s = monotonic()
     with open(f"rank-{dist.get_rank()}.txt", "a") as results:
         results.write(f"{step} {digest}\n")
-    if Path("last-step").exists():
-        return step >= int(Path("last-step").read_text())
+    if LAST_STEP_FILE.exists():
+        return step >= int(LAST_STEP_FILE.read_text())
     time.sleep(PAUSE_S)
     return False
