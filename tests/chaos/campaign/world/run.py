@@ -138,7 +138,7 @@ class WorldCampaign:
         inject(rank)
         self._until(lambda: self._job.status()["incidents"] > known, f"an incident ({change})")
         self._settle(f"the recovery ({change})")
-        incidents = read_incidents(self._job.run_dir)
+        incidents = self._until(self._closed_incidents, f"the ledger to have the incident ({change})")
         outcome = ", ".join(map(_describe, incidents[known:]))
         self._log(f"  {change}, rank {rank}: {outcome}, {time.monotonic() - began_s:.0f} s")
         # The earlier ones include any that the change has caused by itself.
@@ -212,6 +212,11 @@ class WorldCampaign:
         self._until(is_healthy, what)
         target = max(self._steps()) + SETTLING_STEPS
         self._until(lambda: min(self._steps()) >= target and is_healthy(), f"steps after {what}")
+
+    def _closed_incidents(self) -> list[dict] | None:
+        """Return the ledger's incidents once it has the end of all that the controller knows."""
+        closed = [incident for incident in read_incidents(self._job.run_dir) if incident["state"] == "closed"]
+        return closed if len(closed) == self._job.status()["incidents"] else None
 
     def _spare(self) -> dict:
         """Wait for a ready spare, and return its row of the status."""
