@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import functools
 import gc
 import json
@@ -23,7 +24,7 @@ from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers import cleanup
 from keepstep.agent.workers.environment import worker_environment
-from keepstep.agent.workers.log_files import open_logs
+from keepstep.agent.workers.log_files import log_paths
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.process import Process
 from keepstep.transparent.collectives import watcher
@@ -72,17 +73,18 @@ def start_workers_in(host: Connection, host_pid: int) -> None:
         worker, status = host.recv()
         processes.pop(worker).note_exit(status)
 
-    def spawn(workers: NodeWorkers, spec: Any, placement: Any, child: None) -> Process:
+    async def spawn(workers: NodeWorkers, spec: Any, placement: Any, child: None) -> Process:
         asyncio.get_running_loop().add_reader(host.fileno(), on_exit_report)
         number = placement.worker
-        for descriptor in open_logs(placement.run_dir, number):
-            os.close(descriptor)
-        host.send(("start", number, worker_environment(spec, placement, workers._token, tls=workers._tls)))
+        async with workers._logs.opened(*log_paths(placement.run_dir, number)):
+            host.send(
+                ("start", number, worker_environment(spec, placement, workers._token, tls=workers._tls))
+            )
         processes[number] = _HostedProcess(host, host_pid, number, functools.partial(workers._ended, number))
         return processes[number]
 
     NodeWorkers._spawn = spawn
-    NodeWorkers._fork_spare = lambda workers, spec, slot, segment_dir, use: use(None)
+    NodeWorkers._spare_child = lambda *arguments: contextlib.nullcontext()
     NodeWorkers.prestart_successor = lambda *arguments: None
     # These read the directories and processes of the whole machine, which here has those of all nodes.
     cleanup.remove_stale = list

@@ -6,6 +6,7 @@ the job. An embedded agent saves nothing, because its workers exit with its proc
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 from pathlib import Path
@@ -18,6 +19,7 @@ from keepstep.agent.workers.kept_directory import link_removed_files
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.agent.workers.state_file import SavedAgentState, StateFile
+from keepstep.wire.event_loop import result_within
 from keepstep.wire.messages import JobSpec
 
 log = logging.getLogger(__name__)
@@ -41,14 +43,14 @@ class Adoption:
         self._state_file: StateFile | None = None
         self._lock: int | None = None
 
-    def adopt_previous(self) -> SavedAgentState | None:
+    async def adopt_previous(self) -> SavedAgentState | None:
         """Adopt the workers of this node's previous agent. Raises UsageError if it is still running, or
         OSError.
         """
         config = self._config
         if config.embedded:
             return None
-        saved = state_file.load_state(config.node, self._run_dir, config.token)
+        saved = await asyncio.to_thread(state_file.load_state, config.node, self._run_dir, config.token)
         if saved is None:
             return None
         self._lock = saved.lock
@@ -59,16 +61,19 @@ class Adoption:
             saved.segment_dir, [worker.python_pid or worker.pid for worker in saved.workers if worker.alive]
         )
         self._workers.adopt(saved.workers, saved.segment_dir)
+        return saved
+
+    async def kill_orphans(self, segment_dir: Path, timeout_s: float) -> None:
+        """Complete an adoption, before any worker is started."""
         living = {worker.number: worker.process.pid for worker in self._workers.living()}
         # Kill a dead rank's DataLoader workers, which hold its sockets open, and workers that were never
         # saved.
-        ended = cleanup.kill_orphans(saved.segment_dir, living)
+        ended = await result_within(timeout_s, cleanup.kill_orphans, segment_dir, living)
         summary = (
             f"adopted workers {', '.join(map(str, living))} from" if living else "no workers remain from"
         )
         more = f"; leftover processes killed: {ended}" if ended else ""
         log.warning("%s the previous agent%s", summary, more)
-        return saved
 
     def begin(self, spec: JobSpec, segment_dir: Path, socket: Path) -> None:
         """Lock the directory and start saving state. Raises OSError, or ValueError if another agent holds it."""

@@ -9,6 +9,8 @@ them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import logging
 import os
 import signal
@@ -44,6 +46,9 @@ from keepstep.agent.worker_service import WorkerService
 from keepstep.agent.workers import cleanup, procfs, stale_locks
 from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.limits import open_files_warning
+from keepstep.agent.workers.log_files import log_path
+from keepstep.agent.workers.log_storage import LogStorage
+from keepstep.agent.workers.machine_errors import DISK_ERRNO, machine_error_in
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs, repeat_if_removed
@@ -52,12 +57,12 @@ from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
 from keepstep.core.devices import gpu_name, visible_devices
-from keepstep.core.events import Event, UsageRejected, WorkerExited, WorkerFinished
+from keepstep.core.events import Event, StorageFailed, UsageRejected, WorkerExited, WorkerFinished
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.wire.forking import WaitingChild
+from keepstep.wire.event_loop import result_within
 from keepstep.wire.identity import process_instance
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
@@ -73,8 +78,15 @@ CANNOT_RUN_STATUS = 127  # same status as a shell
 SOCKET_NAME = "agent.sock"
 FLUSH_TIMEOUT_S = 2.0
 DUMP_TIMEOUT_S = 2.0
+LOG_POLL_INTERVAL_S = 0.2
+# How long to wait for calls that a file server can block.
+STARTUP_WAIT_S = 10.0
+LAST_LINES_WAIT_S = 5.0
+CLEANUP_WAIT_S = 30.0
 # After these, a spare or its drill uses the agent's directories.
 _NEED_FILES = (Announce, AnnounceChange, act.Prepare, act.StartDrill)
+
+log = logging.getLogger(__name__)
 
 
 def _signal_by_name(name: str) -> signal.Signals:
@@ -91,6 +103,8 @@ class Agent:
         self._dirs = RuntimeDirs()
         self._tasks = TaskSet()
         self._stopping: asyncio.Task[None] | None = None
+        self._guarding: asyncio.Task[None] | None = None
+        self._held_exits: dict[int, asyncio.Task[None]] = {}  # by worker; see `_report_early_exit`
         self._detached = False
         self._leaving: str | None = None  # the reason for leaving, until it is sent to the controller
         self._resend = ResendBuffer()
@@ -98,7 +112,8 @@ class Agent:
 
         run_dir = config.run_dir.absolute()
         self._announcements = AnnouncedMembership()
-        self._console_router = ConsoleRouter(config, self._announcements)
+        self._logs = LogStorage(run_dir)
+        self._console_router = ConsoleRouter(config, self._announcements, self._logs.thread)
         self.rpc_handlers = RpcHandlers()
         BandwidthService(config.advertise, config.tls).answer(self.rpc_handlers)
         if config.prober is not None:
@@ -107,13 +122,15 @@ class Agent:
         self._workers = NodeWorkers(
             node=config.node,
             token=config.token,
-            run_dir=run_dir,
+            logs=self._logs,
             announcements=self._announcements,
             on_exit=self._worker_exited,
             cpus=config.cpus,
             tls=config.tls,
         )
-        self._diagnostics = IncidentDiagnostics(config, self._workers, self._announcements, self.rpc_handlers)
+        self._diagnostics = IncidentDiagnostics(
+            config, self._logs, self._workers, self._announcements, self.rpc_handlers
+        )
         self._controller = ControllerConnection(
             config.controller_url,
             self._hello,
@@ -142,10 +159,12 @@ class Agent:
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
         self._files = FileKeeper(config.node, self._dirs, self._workers, self._adoption, self._report)
-        self._backfill = BackfillRunner(run_dir, self._controller.send)
+        self._backfill = BackfillRunner(self._logs, self._controller.send)
         self._checkpoints = CheckpointService(config.node, self._controller.send, self._notify)
         self._directories = DirectoryService(run_dir, lambda: self._spec, self.rpc_handlers)
-        self._memory_writer = MemoryWriter(config, self._worker_service.fetch, self._controller.send)
+        self._memory_writer = MemoryWriter(
+            config, self._logs, self._worker_service.fetch, self._controller.send
+        )
         self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
         self._suspects = SuspectReporter(
             self._diagnostics.worker_dumps, self._workers.published, self._controller.send
@@ -187,9 +206,10 @@ class Agent:
             ProtectionError: If the controller rejects the agent or stays unreachable.
             UsageError: If the configuration cannot be used on this node.
         """
+        self._logs.thread.start()
         try:
-            self._adopt_previous()
-            cleanup.remove_stale()
+            await self._adopt_previous()
+            await result_within(STARTUP_WAIT_S, cleanup.remove_stale)
             socket = await self._open_socket()
             await self._peers.open(self._controller.send)
             self._adoption.save(immediately=True)  # save the peer address
@@ -205,6 +225,7 @@ class Agent:
                 ).run(),
                 self._sampler.run(),
                 self._files.run(socket),
+                self._poll_logs(),
                 self._diagnostics.log_indexer.run(),
                 watch_health(self._config.health, self._health_filter.submit),
                 self._controller.fail_after_outage(self._config.controller_timeout_s, self._completed_steps),
@@ -219,11 +240,15 @@ class Agent:
 
     async def _open_socket(self) -> WorkerSocket:
         try:
-            self._config.run_dir.mkdir(parents=True, exist_ok=True)
+            await result_within(
+                STARTUP_WAIT_S, partial(self._config.run_dir.mkdir, parents=True, exist_ok=True)
+            )
         except OSError as error:
-            raise RunDirectory(self._config.run_dir).unwritable(error.strerror) from None
+            # The directory is also made with each log, so an outage or a full disk may pass.
+            if not self.joined and (error.errno not in DISK_ERRNO or error.errno == errno.EROFS):
+                raise RunDirectory(self._config.run_dir).unwritable(error.strerror) from None
         try:
-            path = self._dirs.make_sockets() / SOCKET_NAME
+            path = await asyncio.to_thread(self._dirs.make_sockets) / SOCKET_NAME
             self._socket = WorkerSocket(path, self._config.token, self._worker_service, self._store)
             await self._socket.open()
         except OSError as error:
@@ -238,10 +263,10 @@ class Agent:
 
     # ---- adoption after an agent restart ----
 
-    def _adopt_previous(self) -> None:
+    async def _adopt_previous(self) -> None:
         """Adopt the workers of this node's previous agent, if any. Raises UsageError."""
         self._detached = True  # if adoption fails, keep the workers for the next attempt
-        found = self._adoption.adopt_previous()
+        found = await self._adoption.adopt_previous()
         self._detached = found is not None
         if found is None:
             return
@@ -253,6 +278,7 @@ class Agent:
         self._store.announce(self._announcements.generation or 0)
         for worker in self._workers.living():
             self._console_router.adopt(worker)
+        await self._adoption.kill_orphans(found.segment_dir, STARTUP_WAIT_S)
 
     def _begin(self, spec: JobSpec) -> None:
         """Configure all components for the job. The segment directory must exist. Raises OSError or
@@ -274,11 +300,19 @@ class Agent:
         self._peers.world_size = self._store.world_size = spec.world_size
         self._checkpoints.begin(spec)
         self._diagnostics.redactor.learn(spec.env)
-        console = self._console_router.open(spec, config.run_dir.absolute())
-        if console is not None:
-            self._tasks.spawn(console.run())
+        self._logs.spool_in(segments)
+        self._console_router.open(spec, self._logs.run_dir)
         if config.embedded:
-            self._dirs.guard()
+            self._guarding = self._tasks.spawn(asyncio.to_thread(self._dirs.guard), wanted=True)
+
+    async def _poll_logs(self) -> None:
+        while True:
+            await tick(LOG_POLL_INTERVAL_S)
+            self._logs.trim_spools()
+            if self._logs.thread.is_idle:
+                self._logs.thread.run(self._logs.move_spooled_output)
+                self._diagnostics.log_indexer.poll(may_defer=True)
+                self._logs.thread.run(self._console_router.poll)
 
     # ---- controller messages ----
 
@@ -319,7 +353,7 @@ class Agent:
             fills=self._backfill.reported_runs,
             mirrors=tuple(self._peers.mirrors.store.usage()),
             job="" if self._spec is None else self._spec.job,
-            **self._workers.hello_fields(self._controller.unsent_exits),
+            **self._workers.hello_fields(self._controller.unsent_exits | self._held_exits.keys()),
         )
 
     def _on_welcome(self, welcome: AgentWelcome) -> None:
@@ -346,11 +380,12 @@ class Agent:
             size = f"{'up to ' if spec.min_nodes else ''}{spec.world_size} ranks"
             self._notify(f"{config.node} joined job {spec.job}, which has {size}", "info")
             if warning := open_files_warning(config.node, spec.world_size):
-                logging.getLogger(__name__).warning("%s", warning)
+                log.warning("%s", warning)
         except (OSError, ValueError) as error:
             self._tasks.end(UsageError(f"cannot create the workers' shared memory: {error}"))
 
-    def _execute(self, action: Any) -> None:
+    async def _execute(self, action: Any) -> None:
+        """The next action waits for this one, so it must be quick."""
         if isinstance(action, _NEED_FILES):
             self._files.restore()
         match action:
@@ -365,7 +400,7 @@ class Agent:
             case _ if isinstance(action, act.FOR_ONE_WORKER):
                 self._workers.send_to(action.worker, action)
             case Announce() | AnnounceChange():
-                self._announce(self._announcements.expand(action))
+                await self._announce(self._announcements.expand(action))
             case act.SetProtected():
                 self._announcements.protection = action
                 for living in self._workers.living():
@@ -426,51 +461,52 @@ class Agent:
         if self._spec is None or segments is None or self._socket is None or self._stopping:
             return
         spec = replace(self._spec, world_size=action.world_size or self._spec.world_size)
-        start = partial(self._start_now, action, spec, segments, self._socket.path)
-        self._workers.defer_start(action, spec, segments, start)
+        starting = self._tasks.spawn(self._start_worker(action, spec, segments, self._socket.path))
+        self._workers.expect_start(action.worker, starting)
 
-    def _start_now(
-        self, action: StartWorker, spec: JobSpec, segments: Path, socket: Path, child: WaitingChild | None
-    ) -> None:
-        if self._stopping:
-            return
-        again = partial(self._start_now, action, spec, segments, socket, child)
-        if not self._files.restore():
-            self._workers.start_later(action.worker, CHECK_INTERVAL_S, again)
-            return
-        try:
-            worker = self._workers.start(
-                action.worker,
-                action.slot,
-                spec,
-                segments,
-                socket,
-                rank=action.rank,
-                master_addr=action.master_addr,
-                restart_count=action.restart_count,
-                bootstrap=action.bootstrap,
-                child=child,
-            )
-        except (UsageError, OSError) as error:
-            if not os.path.isdir(segments):  # a cleanup is still running
-                self._workers.start_later(action.worker, CHECK_INTERVAL_S, again)
-                return
-            self._controller.send(UsageRejected(worker=action.worker, message=str(error)))
-            self._controller.send(WorkerExited(worker=action.worker, status=CANNOT_RUN_STATUS))
-            return
+    async def _start_worker(self, action: StartWorker, spec: JobSpec, segments: Path, socket: Path) -> None:
+        if self._guarding is not None:
+            await asyncio.wait([self._guarding])
+        while self._workers.is_starting(action.worker):
+            try:
+                if self._files.restore():
+                    if worker := await self._workers.start(action, spec, segments, socket):
+                        self._started(worker, action)
+                    return
+            except (UsageError, OSError) as error:
+                # Without the directory, a cleanup is still running.
+                if os.path.isdir(segments) and self._workers.cancel_start(action.worker):
+                    self._report_failed_start(action.worker, error)
+                    return
+            await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _report_failed_start(self, worker: int, error: UsageError | OSError) -> None:
+        if (
+            isinstance(error, OSError)
+            and error.errno in DISK_ERRNO
+            and self._announcements.newest is not None
+        ):
+            self._controller.send(StorageFailed(worker=worker, summary=str(error)))
+        self._controller.send(UsageRejected(worker=worker, message=str(error)))
+        self._controller.send(WorkerExited(worker=worker, status=CANNOT_RUN_STATUS))
+
+    def _started(self, worker: WorkerProcess, action: StartWorker) -> None:
         self._notify(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
         self._adoption.save(immediately=True)
         self._console_router.follow(worker, action.rank, warms_up=action.bootstrap == "spare")
 
-    def _announce(self, announce: Announce) -> None:
+    async def _announce(self, announce: Announce) -> None:
+        if announce.generation.number >= (self._announcements.generation or 0):
+            for worker in self._workers.living():
+                self._console_router.announced(worker.number, announce)
         self._diagnostics.announced(announce)
+        await self._logs.thread.catch_up()  # so that each line is shown with the rank that has written it
         if not self._announcements.accept(announce):
             return
         self._store.announce(announce.generation.number)
         self._peers.announce(announce)
         for worker in self._workers.living():
             message = self._announcements.announcement_for(worker.number)
-            self._console_router.announced(worker.number, announce)
             if worker.link is not None and message is not None:
                 worker.link.send(message)
         self._workers.drop_superseded()
@@ -493,20 +529,37 @@ class Agent:
     # ---- worker exit ----
 
     def _worker_exited(self, worker: WorkerProcess, event: WorkerExited) -> None:
-        self._controller.send(event)
+        # Later, workers report their own errors, and no recovery should wait for this disk.
+        is_early = self._announcements.newest is None and not self._stopping
+        if self._held_exits or (is_early and (event.status or 0) > 0):
+            earlier = list(self._held_exits.values())
+            self._held_exits[worker.number] = self._tasks.spawn(self._report_early_exit(event, earlier))
+        else:
+            self._controller.send(event)
         failed = event.status not in (0, EXIT_RESTART_IN_PLACE) and not self._stopping
         expected = worker.killed_on_purpose or self._announcements.exit_expected(worker.number)
         if failed and not expected and not (event.gone and worker.dying):
             self._tasks.spawn(self._diagnostics.record_death(worker, event), wanted=True)
         if not event.gone:
             return
+        self._logs.thread.run(self._logs.move_spooled_output)
         self._diagnostics.ended(worker.number, event.status)
         self._notify(f"worker {worker.number} {describe_status(event.status, event.oom_killed)}", "info")
         self._resend.ended(worker.number)
         self._adoption.save()
-        # Report the exit first, then print the last lines. The job's Stop message cannot overtake them,
-        # because it is handled by this same event loop.
         self._console_router.ended(worker.number, failed=failed)
+
+    async def _report_early_exit(self, event: WorkerExited, earlier: list[asyncio.Task[None]]) -> None:
+        """Add the error in the worker's log. Exits keep their order, because the first one is blamed."""
+        if (event.status or 0) > 0:
+            read = partial(machine_error_in, log_path(self._logs.run_dir, event.worker, "stderr"))
+            with contextlib.suppress(OSError):
+                event = replace(event, machine_error=await self._logs.thread.call(read, LAST_LINES_WAIT_S))
+        if earlier:
+            await asyncio.wait(earlier)
+        self._controller.send(event)
+        if self._held_exits[event.worker] is asyncio.current_task():
+            del self._held_exits[event.worker]
 
     async def _remove_stale_locks(self) -> None:
         """Poll, because the agent does not see the exits of drills and of its workers' children."""
@@ -610,6 +663,17 @@ class Agent:
         if self._detached:
             self._adoption.stop_saving()
             self._workers.release()
-        else:
-            await asyncio.to_thread(self._dirs.clean_up, self._workers.close)
+        self._logs.thread.run(self._logs.move_spooled_output)
+        self._diagnostics.log_indexer.poll()
+        if not await self._logs.thread.finish(LAST_LINES_WAIT_S):
+            log.warning("the workers' last lines are not shown: %s does not respond", self._logs.run_dir)
+        close = self._workers.close if self._detached else partial(self._dirs.clean_up, self._workers.close)
+        try:
+            await asyncio.wait_for(asyncio.to_thread(close), CLEANUP_WAIT_S)
+        except TimeoutError:
+            log.warning(
+                "the cleanup has not finished within %g s, so %s may remain",
+                CLEANUP_WAIT_S,
+                self._dirs.segments,
+            )
         self._adoption.close()

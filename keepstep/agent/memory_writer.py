@@ -13,11 +13,13 @@ from collections.abc import Callable
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers.environment import memory_writer_environment, memory_writer_program
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.core.actions import Announce, SaveFromMemory
 from keepstep.core.events import Event, MemoryOffered, MemorySaved
 from keepstep.errors import WireError
 from keepstep.wire import codec
 from keepstep.wire.messages import Fetch, Fetched, JobSpec
+from keepstep.wire.subprocesses import kill_and_reap, popen
 from keepstep.wire.transport import framing
 
 LOG_NAME = "checkpoint-writer-{node}.log"
@@ -29,10 +31,12 @@ class MemoryWriter:
     def __init__(
         self,
         config: AgentConfig,
+        logs: LogStorage,
         fetch: Callable[[Fetch, Callable[[Fetched], None]], None],
         send: Callable[[Event], None],
     ) -> None:
         self._config = config
+        self._logs = logs
         self._fetch = fetch
         self._send = send
         self._request: SaveFromMemory | None = None
@@ -61,9 +65,8 @@ class MemoryWriter:
             with theirs:
                 reader, writer = await asyncio.open_connection(sock=ours)
                 stack.callback(writer.close)
-                process = self._start(spec, theirs)
-            stack.callback(asyncio.get_running_loop().run_in_executor, None, _reap, process)
-            stack.callback(process.kill)
+                process = await self._start(spec, theirs)
+            stack.callback(kill_and_reap, process)
 
             def send(message: object) -> None:
                 writer.write(framing.frame(codec.encode(message)))
@@ -77,15 +80,12 @@ class MemoryWriter:
                     return message
                 self._fetch(message, send)
 
-    def _start(self, spec: JobSpec, connection: socket.socket) -> subprocess.Popen[bytes]:
+    async def _start(self, spec: JobSpec, connection: socket.socket) -> subprocess.Popen[bytes]:
         config = self._config
         assert spec.checkpoints is not None
-        with contextlib.ExitStack() as stack:
-            output = subprocess.DEVNULL
-            with contextlib.suppress(OSError):  # the run directory may be on the storage that has failed
-                path = config.run_dir / "logs" / LOG_NAME.format(node=config.node)
-                output = stack.enter_context(path.open("ab")).fileno()
-            return subprocess.Popen(
+        path = self._logs.run_dir / "logs" / LOG_NAME.format(node=config.node)
+        async with self._logs.opened(path) as (output,):
+            return await popen(
                 [*memory_writer_program(), spec.job, spec.checkpoints.directory],
                 env=memory_writer_environment(spec, config.token, config.tls),
                 stdin=connection.fileno(),
@@ -93,8 +93,3 @@ class MemoryWriter:
                 stderr=output,
                 start_new_session=True,
             )
-
-
-def _reap(process: subprocess.Popen[bytes]) -> None:
-    with contextlib.suppress(subprocess.TimeoutExpired):  # it may hang in a file system
-        process.wait(timeout=5.0)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import importlib
 import ipaddress
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -49,6 +50,7 @@ class MetricsListener:
         """Listen until cancelled, if an address is configured. Raises UsageError if the port cannot be bound."""
         if self._address is None:
             return
+        await asyncio.to_thread(importlib.import_module, "h11")
         host, port = self._address.host, self._address.port
         try:
             server = await asyncio.start_server(self._accept, host, port, limit=MAX_REQUEST_BYTES)

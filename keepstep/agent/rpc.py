@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -17,7 +18,7 @@ from keepstep.wire.transport.framing import MAX_FRAME_BYTES
 Handler = Callable[[Mapping[str, Any]], Awaitable[bytes]]
 
 ANSWER_TIMEOUT_S = 30.0
-MAX_CONCURRENT = 16
+MAX_CONCURRENT = 16  # of one RPC, so that those that wait for storage leave room for the others
 MAX_ANSWER_BYTES = MAX_FRAME_BYTES // 2  # a reply is sent as base64 in a single frame
 
 log = logging.getLogger(__name__)
@@ -28,7 +29,7 @@ class RpcHandlers:
 
     def __init__(self) -> None:
         self._handlers: dict[str, Handler] = {}
-        self._running = 0
+        self._running: Counter[str] = Counter()
 
     def add(self, what: str, handler: Handler) -> None:
         """Register the handler for `what`. A handler may raise KeepstepError or OSError with a one-line
@@ -48,9 +49,9 @@ class RpcHandlers:
         handler = self._handlers.get(ask.what)
         if handler is None:
             return Answer(request=ask.request, ok=False, detail=f"this agent does not support {ask.what!r}")
-        if self._running >= MAX_CONCURRENT:
+        if self._running[ask.what] >= MAX_CONCURRENT:
             return Answer(request=ask.request, ok=False, detail="this agent has too many concurrent requests")
-        self._running += 1
+        self._running[ask.what] += 1
         try:
             data = await asyncio.wait_for(handler(ask.about), ANSWER_TIMEOUT_S)
         except TimeoutError:
@@ -59,7 +60,7 @@ class RpcHandlers:
             log.debug("RPC %s failed", ask.what, exc_info=True)
             return Answer(request=ask.request, ok=False, detail=f"{type(error).__name__}: {error}")
         finally:
-            self._running -= 1
+            self._running[ask.what] -= 1
         if len(data) > MAX_ANSWER_BYTES:
             detail = f"the reply has {len(data)} bytes, the limit is {MAX_ANSWER_BYTES}"
             return Answer(request=ask.request, ok=False, detail=detail)

@@ -61,6 +61,10 @@ class WorkerService:
         self._on_hello = on_hello
         self._workers_outlive_agent = workers_outlive_agent
 
+    async def wait_for_start(self, worker: int) -> None:
+        """Return once a worker that is being started is known."""
+        await self._workers.wait_for_start(worker)
+
     def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
         worker = self._workers.get(hello.worker)

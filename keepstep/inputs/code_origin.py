@@ -31,13 +31,14 @@ class CodeOrigin(enum.Enum):
 @functools.lru_cache(maxsize=16384)
 def origin_of(path: str) -> CodeOrigin:
     """Classify a code object's or module's file by where it is, or else by where its symbolic links lead."""
-    origin = _origin_by_name(path)
+    origin = origin_by_name(path)
     if origin is CodeOrigin.SCRIPT and not path.startswith("<"):
-        return _origin_by_name(os.path.realpath(path))
+        return origin_by_name(os.path.realpath(path))
     return origin
 
 
-def _origin_by_name(path: str) -> CodeOrigin:
+def origin_by_name(path: str) -> CodeOrigin:
+    """Classify a file without asking its file system."""
     if path.startswith(_KEEPSTEP):
         return CodeOrigin.KEEPSTEP
     if _INSTALLED.search(path):  # first, because site-packages may be inside the standard library's directory

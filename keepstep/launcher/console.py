@@ -5,6 +5,7 @@ On a terminal, a live status table stays below the output.
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
@@ -38,15 +39,31 @@ class _Descriptor:
         stream.flush()
         self._fd = stream.fileno()
         self.encoding = stream.encoding or "utf-8"
+        self._lost_bytes = 0
 
     def write(self, text: str) -> int:
-        data = memoryview(text.encode(self.encoding, "backslashreplace"))
+        """Drop what a file's storage does not take, and say so later. Raises OSError if the reader is gone."""
+        data = text.encode(self.encoding, "backslashreplace")
+        try:
+            if self._lost_bytes:
+                self._write_all(
+                    b"\nkeepstep: warning: %d bytes could not be written here\n" % self._lost_bytes
+                )
+                self._lost_bytes = 0
+            self._write_all(data)
+        except OSError as error:
+            if error.errno in (errno.EPIPE, errno.EBADF):
+                raise
+            self._lost_bytes += len(data)
+        return len(text)
+
+    def _write_all(self, content: bytes) -> None:
+        data = memoryview(content)
         while data:
             try:
                 data = data[os.write(self._fd, data) :]
             except BlockingIOError:  # another process set O_NONBLOCK on the shared file description
                 select.select([], [self._fd], [])
-        return len(text)
 
     def flush(self) -> None:
         pass
@@ -61,12 +78,20 @@ class _Descriptor:
 class _TerminalHandler(logging.Handler):
     """Sends log records to the terminal's queue. The default handler could block on a full pipe."""
 
-    def __init__(self, log_line: Callable[[str, str], None]) -> None:
+    def __init__(self, put: Callable[[logging.LogRecord], None]) -> None:
         super().__init__(logging.WARNING)
-        self._log_line = log_line
+        self._put = put
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._log_line(self.format(record), "error" if record.levelno >= logging.ERROR else "warning")
+        self._put(record)  # formatting a traceback reads source files, so the writer thread does that
+
+
+def _message_lines(text: str, level: str) -> list[OutputLine]:
+    mark = "" if level == "info" else f"{level}: "
+    return [
+        OutputLine(text=f"keepstep: {mark}{line}", error=level == "error", style=_STYLES.get(level, ""))
+        for line in for_log(text)
+    ]
 
 
 class Terminal:
@@ -85,14 +110,17 @@ class Terminal:
         self._err = _Descriptor(err or sys.stderr)
         self._draw = draw if self._out.isatty() else None
         self._progress = progress if self._draw is None else None
-        self._lines: queue.Queue[OutputLine | None] = queue.Queue(MAX_QUEUED_LINES)
+        self._lines: queue.Queue[OutputLine | logging.LogRecord | None] = queue.Queue(MAX_QUEUED_LINES)
         self._dropped = 0
         self._is_closed = False  # the writer thread has taken the last item
         self._last_progress = ""
         self._thread = threading.Thread(target=self._work, name="keepstep-console", daemon=True)
         self._thread.start()
-        self._handler = _TerminalHandler(self.log_line)
+        self._handler = _TerminalHandler(self._put)
         logging.getLogger("keepstep").addHandler(self._handler)
+        # Libraries such as asyncio would write to stderr themselves.
+        self._last_resort = logging.lastResort
+        logging.lastResort = self._handler
 
     @property
     def refresh_s(self) -> float:
@@ -103,26 +131,26 @@ class Terminal:
         """Print a Keepstep message, escaped and with the "keepstep:" prefix. Errors go to stderr."""
         if level == "debug":
             return
-        mark = "" if level == "info" else f"{level}: "
-        for line in for_log(text):
-            self._put(f"keepstep: {mark}{line}", level == "error", _STYLES.get(level, ""))
+        for line in _message_lines(text, level):
+            self._put(line)
 
     def line(self, text: str, *, error: bool = False) -> None:
         """Print a line of worker output. It is unchanged, unless it repeats a traceback."""
-        self._put(text, error, "")
+        self._put(OutputLine(text=text, error=error))
 
     def close(self) -> None:
         """Flush the queued lines, with a timeout, and remove the live table."""
         logging.getLogger("keepstep").removeHandler(self._handler)
+        logging.lastResort = self._last_resort
         try:
             self._lines.put(None, timeout=CLOSE_TIMEOUT_S)
         except queue.Full:
             return  # the output is blocked; the daemon thread exits with the process
         self._thread.join(CLOSE_TIMEOUT_S)
 
-    def _put(self, text: str, error: bool, style: str) -> None:
+    def _put(self, item: OutputLine | logging.LogRecord) -> None:
         try:
-            self._lines.put_nowait(OutputLine(text=text, error=error, style=style))
+            self._lines.put_nowait(item)
         except queue.Full:
             self._dropped += 1
 
@@ -155,7 +183,17 @@ class Terminal:
                 yield tracebacks.overdue(math.inf)
                 return
             now_s = time.monotonic()
-            yield [*tracebacks.feed(line, now_s), *tracebacks.overdue(now_s)]
+            ready = [shown for part in self._lines_of(line) for shown in tracebacks.feed(part, now_s)]
+            yield [*ready, *tracebacks.overdue(now_s)]
+
+    def _lines_of(self, item: OutputLine | logging.LogRecord) -> list[OutputLine]:
+        if isinstance(item, OutputLine):
+            return [item]
+        try:
+            text = self._handler.format(item)
+        except Exception:  # its arguments do not fit its text
+            text = str(item.msg)
+        return _message_lines(text, "error" if item.levelno >= logging.ERROR else "warning")
 
     def _work_plain(self) -> None:
         progress_due_s = time.monotonic() + PLAIN_PROGRESS_S

@@ -14,11 +14,13 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.server import bind, connection_waits
 from keepstep.dashboard.address import exposure_warning, page_url
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.wire.subprocesses import HelperProcess
 
 MAX_CRASHES = 3
 END_TIMEOUT_S = 4.0
@@ -32,12 +34,12 @@ class OnDemandDashboard:
         self._log_file = run_dir.path / "dashboard.log"
         self._listener: socket.socket | None = None
         self._task: asyncio.Task[None] | None = None
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: HelperProcess | None = None
 
-    def start(self, endpoint: Endpoint, token: str) -> None:
+    async def start(self, endpoint: Endpoint, token: str) -> None:
         """Listen and log the URL. The controller's address must be in the run directory already."""
         try:
-            self._listener = self._listen(endpoint)
+            self._listener = await asyncio.to_thread(self._listen, endpoint)
         except UsageError as error:
             self._log_line(f"no dashboard: {error} (--dashboard)", "warning")
             return
@@ -88,8 +90,8 @@ class OnDemandDashboard:
 
     async def _serve(self, listener: socket.socket, token: str) -> int:
         """Run the dashboard's process and return its exit code."""
-        with self._log_file.open("ab") as log:
-            process = self._process = await asyncio.create_subprocess_exec(
+        async with LogStorage(self._run_dir.path).opened(self._log_file) as (log,):
+            process = self._process = await HelperProcess.start(
                 *(sys.executable, "-m", "keepstep.dashboard", str(listener.fileno()), str(self._run_dir)),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=log,

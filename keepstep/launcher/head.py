@@ -359,7 +359,7 @@ class _Job:
                 error = await asyncio.to_thread(self._save_address, url)
             self.terminal.log_line("the job's address has been saved")
         if (endpoint := self._options.telemetry.dashboard) is not None:
-            dashboard.start(endpoint, view_token(self.controller.token, self.controller.spec.job))
+            await dashboard.start(endpoint, view_token(self.controller.token, self.controller.spec.job))
 
     def _save_address(self, url: str) -> OSError | None:
         options, spec, token = self._options, self.controller.spec, self.controller.token
@@ -385,10 +385,11 @@ class _Job:
         """Run the embedded agent, and notify the controller when it exits for any reason."""
         reason = "the agent has ended"
         name = node.name or "node0"
-        gpu_count.warn_of_shortage(node.slots, self.terminal.log_line)
+        await asyncio.to_thread(gpu_count.warn_of_shortage, node.slots, self.terminal.log_line)
         try:
             self._embedded_agent = Agent(
-                agent_config(
+                await asyncio.to_thread(
+                    agent_config,
                     node,
                     name,
                     url,

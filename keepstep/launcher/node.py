@@ -184,10 +184,11 @@ class _Node:
         url = self._endpoint.url(tls=node.trust.tls is not None)
         assert node.trust.token is not None
         host = ControllerHost(node.trust, log_line)
-        host.adopt(run_dir, name)
-        gpu_count.warn_of_shortage(node.slots, log_line)
+        await host.adopt(run_dir, name)
+        await asyncio.to_thread(gpu_count.warn_of_shortage, node.slots, log_line)
         self._exit.agent = Agent(
-            agent_config(
+            await asyncio.to_thread(
+                agent_config,
                 node,
                 name,
                 url,
@@ -216,7 +217,7 @@ class _Node:
         assert trust.token is not None
         started_s = clock.running_s()
         next_log_s = started_s + 1.0
-        first, moved = self._endpoint, moved_to(self._node.run_dir)
+        first, moved = self._endpoint, await moved_to(self._node.run_dir)
         while self._exit.stop_signal is None:
             try:
                 info = await asyncio.to_thread(probe_controller, self._endpoint, trust.token, trust.tls)

@@ -1,7 +1,7 @@
 """The event loop of controllers, agents and launchers, whose timeouts leave out the pauses of the process.
 
 Code on this loop touches no file that may be on a file server, starts no program and imports no module. It uses
-`asyncio.to_thread` for that, or a `FileThread` if the calls must keep their order.
+`asyncio.to_thread` for that, or a `LoopFileThread` if the calls must keep their order.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import errno
+import logging
 import queue
 import selectors
 import threading
@@ -20,6 +22,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from keepstep import clock
+from keepstep.wire.file_thread import FileThread
 
 MAX_THREADS_PER_FUNCTION = 16
 EXIT_WAIT_S = 5.0
@@ -114,6 +117,49 @@ async def result_within(timeout_s: float, function: Callable[..., T], *arguments
         async with asyncio.timeout(timeout_s):
             return await asyncio.to_thread(function, *arguments)
     return None
+
+
+class LoopFileThread(FileThread):
+    """A `FileThread` for an event loop, which may await a call but is never blocked by one."""
+
+    _caller_waits = False
+
+    def run(self, function: Callable[[], object], size_bytes: int = 0) -> bool:
+        is_queued = super().run(function, size_bytes)
+        if not is_queued:
+            logging.getLogger(__name__).warning("%s drops a call: its storage does not respond", self._name)
+        return is_queued
+
+    async def call(self, function: Callable[[], T], timeout_s: float, size_bytes: int = 0) -> T:
+        """Return the result of `function`. Raises OSError. After a TimeoutError, the call stays queued."""
+        result: Future[T] = Future()
+        if not self.run(partial(call_into, result, function), size_bytes):
+            raise OSError(errno.ENOBUFS, "too many calls wait for the storage")
+        if result.done():
+            return result.result()
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await outcome_of(asyncio.wrap_future(result))
+        except TimeoutError:
+            raise TimeoutError(f"the storage has not answered for {timeout_s:g} s") from None
+
+    async def catch_up(self) -> None:
+        """Wait briefly for the queued calls, by the rules of `FileThread.run`."""
+        if not self.is_idle and not self._is_behind:
+            try:
+                await self.call(lambda: None, self._wait_s())
+            except OSError:
+                self._is_behind = True
+
+    async def finish(self, timeout_s: float) -> bool:
+        """Wait for the queued calls, and return False on timeout. Later calls are not made."""
+        try:
+            await self.call(lambda: None, timeout_s)
+        except OSError:
+            return False
+        finally:
+            self._calls.put(None)
+        return True
 
 
 class DaemonLoop(asyncio.SelectorEventLoop):

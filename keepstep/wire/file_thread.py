@@ -34,6 +34,8 @@ class FileThread:
     Any thread may use it. It holds no lock, because signal handlers and finalizers print too.
     """
 
+    _caller_waits = True
+
     def __init__(self, name: str) -> None:
         self._name = name
         self.reset()
@@ -82,10 +84,13 @@ class FileThread:
         elif self._backlog_bytes >= MAX_BACKLOG_BYTES:
             return False
         call = self._put(function, size_bytes)
-        if not self._is_behind and threading.get_ident() != thread.ident:
-            is_slow = (self._paid_off_s - clock.running_s()) * SLOW_SHARE > SLOW_AFTER_S
-            self._is_behind = not call.unfinished.acquire(timeout=SHORT_WAIT_S if is_slow else WAIT_S)
+        if self._caller_waits and not self._is_behind and threading.get_ident() != thread.ident:
+            self._is_behind = not call.unfinished.acquire(timeout=self._wait_s())
         return True
+
+    def _wait_s(self) -> float:
+        is_slow = (self._paid_off_s - clock.running_s()) * SLOW_SHARE > SLOW_AFTER_S
+        return SHORT_WAIT_S if is_slow else WAIT_S
 
     def poll(self, function: Callable[[], object]) -> None:
         """Begin a periodic call without waiting for it, or skip it if the thread is busy. Needs `start`."""

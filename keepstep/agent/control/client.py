@@ -13,7 +13,7 @@ import logging
 import random
 import sys
 import termios
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from websockets import connect
@@ -67,7 +67,7 @@ class ControllerConnection:
         url: str,
         hello: Callable[[], AgentHello],
         on_welcome: Callable[[AgentWelcome], None],
-        on_action: Callable[[Any], None],
+        on_action: Callable[[Any], Awaitable[None]],
         *,
         named: bool = True,
         tls: TlsFiles | None = None,
@@ -227,7 +227,7 @@ class ControllerConnection:
                     message = _decoded(data)
                     if isinstance(message, AgentWelcome):  # the cluster has grown, so the intervals change
                         self._update_intervals(message)
-                    self._on_action(message)
+                    await self._on_action(message)
             except asyncio.CancelledError:
                 await socket.close()  # close normally instead of with error code 1011
                 raise

@@ -34,10 +34,12 @@ from keepstep.core.failover.messages import (
 )
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode, from_json
-from keepstep.wire.file_thread import FileThread
+from keepstep.wire.event_loop import LoopFileThread
 
 POLL_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 2.0
+STATE_WAIT_S = 3.0  # less than the controller waits for an answer
+EXIT_WAIT_S = 5.0
 ELECTION_JITTER_S = 1.0
 ENTRIES_FILE, STATE, FAILOVER_STATE_FILE = "entries.jsonl", "state.json", "estate.json"
 MOVED_FILE = "controller-moved.json"
@@ -62,9 +64,12 @@ class RaftFollower:
         self._lines: list[str] = []  # one per ledger entry
         # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
-        self._thread = FileThread("keepstep-replica")
+        self._thread = LoopFileThread("keepstep-replica")
+        self._is_storing_lines = False
         self._write_error: OSError | None = None  # of the last write of entries
-        self._stale = False  # whether the state file is out of date
+        self._stored_state: dict[str, Any] | None = None  # what the thread has last written
+        # Held from a change of the voting state until it is persisted, so that no reply depends on it earlier.
+        self._persisting = asyncio.Lock()
         # kit (failover state), addresses and after_s from the latest request
         self._settings: dict[str, Any] = {}
         self.latest_move: ControllerMoved | None = None
@@ -80,7 +85,8 @@ class RaftFollower:
         """Load the state saved by this node's previous agent. The node is not a voter until it is added
         again.
         """
-        self.latest_move = read_controller_move(self._config.run_dir)
+        saved_move = read_controller_move(self._config.run_dir)
+        self.latest_move = self.latest_move or saved_move
         try:
             state = json.loads((self._folder / STATE).read_text())
             promise = FollowerState(**{**state["promise"], "seats": ()})
@@ -108,23 +114,25 @@ class RaftFollower:
         request = from_json(about["order"])
         if not isinstance(request, AppendEntries) or len(request.hashes) != len(about["entries"]):
             raise WireError("malformed request to append ledger entries")
+        async with self._persisting:
+            return await self._keep(request, about)
+
+    async def _keep(self, request: AppendEntries, about: Mapping[str, Any]) -> bytes:
         settings = {key: about[key] for key in ("kit", "addresses", "after_s")}
         if settings["kit"] is None:  # unchanged
             settings["kit"] = self._settings["kit"]
         promise = self._voter.promise
-        before, previous = asdict(promise), (promise.ledger, promise.term, promise.vote)
+        previous = (promise.ledger, promise.term, promise.vote)
         reply = self._voter.keep(request)
         promise = self._voter.promise
         term_changed = previous != (promise.ledger, promise.term, promise.vote)
-        self._stale |= before != asdict(promise)
         self._apply(request, reply, [json.dumps(entry) + "\n" for entry in about["entries"]])
         try:
-            self._stale |= settings != self._settings
             self._settings = settings
-            if self._stale:
-                self._write_state()
+            if term_changed or self._state() != self._stored_state:
+                await self._write_state()
             term_changed = False
-            self._write_entries()
+            await self._write_entries()
         except OSError as error:
             if term_changed:
                 self._voter.discard_copy()  # the persisted state differs from what was accepted
@@ -145,17 +153,23 @@ class RaftFollower:
         if self._written is not None and self._written > len(self._lines):
             self._written = None
 
-    def _write_entries(self) -> None:
+    async def _write_entries(self) -> None:
         """Bring the file up to date, usually by appending a few lines. Raises OSError.
 
-        Steps need the event loop. So while the storage is blocked, entries wait in memory, as with a full disk.
+        Decisions wait for the reply. So while the storage is blocked, entries wait in memory, as with a full disk.
         """
-        if not self._thread.is_idle:
+        if self._is_storing_lines:
             return
         written = None if self._write_error else self._written  # a write may have failed partway
         self._written = len(self._lines)
         if written != self._written:
-            self._thread.run(partial(self._store_lines, self._lines[written:], is_whole=written is None))
+            self._is_storing_lines = True
+            if not self._thread.run(
+                partial(self._store_lines, self._lines[written:], is_whole=written is None)
+            ):
+                self._is_storing_lines = False
+                self._written = None
+            await self._thread.catch_up()
         if (error := self._write_error) is not None:
             raise error
 
@@ -170,20 +184,29 @@ class RaftFollower:
             self._write_error = None
         except OSError as error:
             self._write_error = error
+        finally:
+            self._is_storing_lines = False
 
-    def _write_state(self) -> None:
-        self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        state = {"promise": asdict(self._voter.promise), "about": self._settings}
-        _replace(self._folder / STATE, json.dumps(state))
-        self._stale = False
+    def _state(self) -> dict[str, Any]:
+        return {"promise": asdict(self._voter.promise), "about": self._settings}
 
-    def _persist_vote(self, before: FollowerState) -> bool:
-        """Persist the voting state. If that fails, restore `before` and return False."""
+    async def _write_state(self) -> None:
+        await self._thread.call(partial(self._store_state, self._state()), STATE_WAIT_S)
+
+    def _store_state(self, state: dict[str, Any]) -> None:
+        if state != self._stored_state:
+            self._stored_state = None  # a rename on NFS may take effect although it fails
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            _replace(self._folder / STATE, json.dumps(state))
+            self._stored_state = state
+
+    async def _persist_vote(self, before: FollowerState) -> bool:
+        """Persist a vote, or take it back and return False. One that is stored late only keeps this node from voting."""
         try:
-            self._write_state()
+            await self._write_state()
         except OSError as error:
             log.error("cannot persist a vote for the next controller: %s", error)
-            self._voter.promise = before
+            self._voter.promise = replace(self._voter.promise, term=before.term, vote=before.vote)
             return False
         return True
 
@@ -191,22 +214,24 @@ class RaftFollower:
         """Stop voting. If `over`, the job has ended and the replica is deleted too."""
         self._voter.discard_copy()
         self._lines, self._written = [], None
-        if over:
-            (self._config.run_dir / MOVED_FILE).unlink(missing_ok=True)
-            shutil.rmtree(self._folder, ignore_errors=True)
-        elif self._folder.exists():
-            self._write_state()
+        self._thread.run(partial(self._store_resignation, self._state(), over=over))
+
+    def _store_resignation(self, state: dict[str, Any], *, over: bool) -> None:
+        with contextlib.suppress(OSError):  # a restarted agent is no voter anyway
+            if over:
+                self._stored_state = None
+                (self._config.run_dir / MOVED_FILE).unlink(missing_ok=True)
+                shutil.rmtree(self._folder, ignore_errors=True)
+            elif self._stored_state is not None:
+                self._store_state(state)
 
     # ---- requests from other nodes ----
 
     def answer(self, message: Any) -> Any:
-        """Return the reply to another agent's failover message. Raises WireError for any other message."""
+        """Return the reply to another agent's failover message, or a task for it. Raises WireError for other messages."""
         match message:
             case RequestVote():
-                alone = self._outage_s() >= float(self._settings.get("after_s", 0)) / 2 > 0
-                before = replace(self._voter.promise)
-                given = self._voter.grant_vote(message, alone=alone, now_s=clock.running_s())
-                return RequestVoteReply(given=given and (message.trial or self._persist_vote(before)))
+                return asyncio.create_task(self._vote(message))
             case LeaderQuery():
                 known = self.latest_move is not None and self.latest_move.job == message.job
                 return self.latest_move if known else ControllerMoved(job=message.job, term=0, url="")
@@ -214,21 +239,34 @@ class RaftFollower:
                 if self.latest_move is None or message.term > self.latest_move.term:
                     self.latest_move = message
                     self._moved(message.url)
-                    with contextlib.suppress(OSError):  # for the next agent on this node
-                        _replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
+                    self._thread.run(partial(self._store_move, message))
                 return message
         raise WireError(f"{type(message).__name__} is not a valid request between agents")
+
+    def _store_move(self, message: ControllerMoved) -> None:
+        with contextlib.suppress(OSError):  # for the next agent on this node
+            _replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
+
+    async def _vote(self, ballot: RequestVote) -> RequestVoteReply:
+        if self._persisting.locked():  # the candidate asks again, and no requests pile up
+            return RequestVoteReply(given=False)
+        async with self._persisting:
+            alone = self._outage_s() >= float(self._settings.get("after_s", 0)) / 2 > 0
+            before = replace(self._voter.promise)
+            given = self._voter.grant_vote(ballot, alone=alone, now_s=clock.running_s())
+            return RequestVoteReply(given=given and (ballot.trial or await self._persist_vote(before)))
 
     # ---- election ----
 
     async def run(self) -> None:
         """Start an election whenever the controller has been unreachable for too long. Runs until cancelled."""
-        self._load_saved()
         self._thread.start()
         try:
+            async with self._persisting:
+                await asyncio.to_thread(self._load_saved)
             await self._watch_controller()
         finally:
-            self._thread.stop(POLL_INTERVAL_S)
+            await self._thread.finish(EXIT_WAIT_S)
 
     async def _watch_controller(self) -> None:
         while True:
@@ -246,11 +284,12 @@ class RaftFollower:
             await asyncio.sleep(random.uniform(0.5, 2.0))  # random backoff breaks ties between candidates
 
     async def _run_ballot(self, *, trial: bool) -> bool:
-        seats = self._voter.promise.seats
-        before = replace(self._voter.promise)
-        ballot = self._voter.ballot(trial=trial)
-        if not trial and not self._persist_vote(before):
-            return False
+        async with self._persisting:
+            seats = self._voter.promise.seats
+            before = replace(self._voter.promise)
+            ballot = self._voter.ballot(trial=trial)
+            if not trial and not await self._persist_vote(before):
+                return False
         others = [self._settings["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
         requests = [asyncio.create_task(self._request_vote(peer, ballot)) for peer in others if peer]
         votes = 0
@@ -284,8 +323,6 @@ class RaftFollower:
         host, config, promise = self._config.host_controller, self._config, self._voter.promise
         assert host is not None
         state_dir = config.run_dir / f"controller-{promise.term}-{config.node}"
-        state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(state_dir / ENTRIES_FILE, "".join(self._lines))
         failover_state = {
             "seat": config.node,
             "term": promise.term,
@@ -294,7 +331,11 @@ class RaftFollower:
             "advertise": config.control_address or config.advertise,
             "gone_since_s": time.monotonic() - self._outage_s(),  # another process reads it
         }
-        _replace(state_dir / FAILOVER_STATE_FILE, json.dumps(failover_state))
+        files = {ENTRIES_FILE: "".join(self._lines), FAILOVER_STATE_FILE: json.dumps(failover_state)}
+        await asyncio.to_thread(_write_files, state_dir, files)
+        if self._voter.promise.term != failover_state["term"] or not self._voter.is_voter:
+            await asyncio.to_thread(shutil.rmtree, state_dir, ignore_errors=True)
+            return  # meanwhile, another node was elected or this one has left
         self.resign(over=False)
         await host(state_dir)
 
@@ -315,6 +356,12 @@ def read_followers(run_dir: Path) -> tuple[str, list[str]]:
             about = json.loads(path.read_text())["about"]
             return str(about["kit"]["spec"]["job"]), [str(peer) for peer in about["addresses"].values()]
     return "", []
+
+
+def _write_files(folder: Path, files: Mapping[str, str]) -> None:
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    for name, text in files.items():
+        _replace(folder / name, text)
 
 
 def _replace(path: Path, text: str) -> None:

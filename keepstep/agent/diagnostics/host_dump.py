@@ -5,15 +5,17 @@ Anything that cannot be read (no GPU, no permission) is omitted, and every wait 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import re
 import shutil
+import subprocess
 import time
 from collections import deque
 from pathlib import Path
 from typing import Any
+
+from keepstep.wire.subprocesses import run_program
 
 KERNEL_LINES = 400
 RECENT_S = 300.0  # older kernel messages are unlikely to be related to the incident
@@ -30,26 +32,13 @@ _MEMORY = ("MemTotal", "MemAvailable", "SwapTotal", "SwapFree", "Shmem", "Dirty"
 
 async def devices(deadline_s: float) -> tuple[str, str]:
     """Return the output of `nvidia-smi -q` and a line that names its source or the error."""
-    tool = shutil.which("nvidia-smi")
-    if tool is None:
-        return "", "no nvidia-smi: no device readings"
-    child = await asyncio.create_subprocess_exec(
-        tool,
-        "-q",
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
     try:
-        output, _ = await asyncio.wait_for(child.communicate(), deadline_s)
+        child = await run_program("nvidia-smi", "-q", timeout_s=deadline_s, stderr=subprocess.STDOUT)
     except TimeoutError:
         return "", f"nvidia-smi timed out after {deadline_s:g} s"
-    finally:
-        if child.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                child.kill()
-            await child.wait()
-    text = output[:MAX_DEVICE_BYTES].decode("utf-8", "replace")
+    except (FileNotFoundError, PermissionError):
+        return "", "no nvidia-smi: no device readings"
+    text = child.stdout[:MAX_DEVICE_BYTES].decode("utf-8", "replace")
     return text, "nvidia-smi -q" if child.returncode == 0 else f"nvidia-smi failed ({child.returncode})"
 
 

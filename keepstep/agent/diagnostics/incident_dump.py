@@ -8,6 +8,7 @@ diagnostics never delay recovery. Files are written later, when the controller r
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
@@ -16,7 +17,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.diagnostics import bundle, host_dump, stacks
@@ -39,6 +40,7 @@ from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.log_files import STREAMS, log_path
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.actions import Announce
@@ -88,6 +90,17 @@ class NodeSnapshot:
     entries: list[WorkerSnapshot] = field(default_factory=list)
 
 
+class _PendingDump(NamedTuple):
+    is_requested: asyncio.Event
+    is_written: asyncio.Event
+
+
+async def _wait_for(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
 class IncidentDiagnostics:
     """Serves the controller's RPCs for incident diagnostics and logs.
 
@@ -97,6 +110,7 @@ class IncidentDiagnostics:
     def __init__(
         self,
         config: AgentConfig,
+        logs: LogStorage,
         workers: NodeWorkers,
         announcements: AnnouncedMembership,
         rpc_handlers: RpcHandlers,
@@ -108,7 +122,8 @@ class IncidentDiagnostics:
             lambda number: None if (segment := workers.segment_of(number)) is None else segment.path
         )
         self.worker_dumps = WorkerDiagnostics(run_dir, self.redactor, recorders)
-        self.log_indexer = LogIndexer(node, run_dir, lambda: [(w.number, w.slot) for w in workers.living()])
+        self.log_indexer = LogIndexer(node, logs, lambda: [(w.number, w.slot) for w in workers.living()])
+        self._log_thread = logs.thread
         self._node = node
         self._run_dir = run_dir
         self._workers = workers
@@ -117,7 +132,7 @@ class IncidentDiagnostics:
         self._snapshots: dict[int, NodeSnapshot] = {}
         self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
         # Deaths without diagnostics files yet.
-        self._unwritten: dict[int, tuple[WorkerProcess, WorkerExited]] = {}
+        self._unwritten: dict[int, _PendingDump] = {}
         self._incident_of: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
         rpc_handlers.add("evidence", self._collect)
         rpc_handlers.add("evidence-files", self._files)
@@ -152,18 +167,17 @@ class IncidentDiagnostics:
 
     async def record_death(self, worker: WorkerProcess, event: WorkerExited) -> None:
         """Save diagnostics for a worker that died unexpectedly."""
-        self._unwritten[worker.number] = worker, event
-        await asyncio.sleep(DEATH_DUMP_DELAY_S)  # let recovery start first
-        self._write_death(worker.number)
-
-    def _write_death(self, number: int) -> None:
-        if number not in self._unwritten:
-            return
-        worker, event = self._unwritten.pop(number)
+        dump = _PendingDump(is_requested=asyncio.Event(), is_written=asyncio.Event())
+        self._unwritten[worker.number] = dump
         try:
-            self.worker_dumps.dump_dead(worker, event)
+            await _wait_for(dump.is_requested, DEATH_DUMP_DELAY_S)  # let recovery start first
+            if self._workers.get(worker.number) is not None:  # else its segment is closed
+                await self.worker_dumps.dump_dead(worker, event)
         except OSError as error:
             log.error("cannot save diagnostics for worker %s: %s", worker.number, error)
+        finally:
+            del self._unwritten[worker.number]
+            dump.is_written.set()
 
     def snapshot(self) -> NodeSnapshot | None:
         """Snapshot the ranks of the latest generation. Takes well under a millisecond per worker."""
@@ -199,8 +213,10 @@ class IncidentDiagnostics:
         entries = [] if node_snapshot is None else node_snapshot.entries
         numbers = {entry.worker for entry in entries} | {worker.number for worker in self._workers}
         victims = set(about.get("victims", numbers))
-        for number in victims:  # recovery can be faster than NOTE_DELAY_S
-            self._write_death(number)
+        dumps = [dump for number, dump in self._unwritten.items() if number in victims]
+        for dump in dumps:  # recovery can be faster than DEATH_DUMP_DELAY_S
+            dump.is_requested.set()
+        await asyncio.gather(*(_wait_for(dump.is_written, DEADLINE_S) for dump in dumps))
         # A rank that failed after the request was sent belongs to the next incident.
         members = {entry.worker for past in self._snapshots.values() for entry in past.entries}
         members |= {number for number in numbers if self._announcements.rank_of(number) is not None}
@@ -234,6 +250,7 @@ class IncidentDiagnostics:
     async def _logs(self, about: Mapping[str, Any]) -> bytes:
         """Handle "logs" (`Query` fields and cursors): return one batch of lines as JSON."""
         self.log_indexer.poll()
+        await self._log_thread.catch_up()
         query, cursors = query_from(about), {str(k): int(v) for k, v in dict(about["cursors"]).items()}
         batch = await asyncio.to_thread(read_batch, self._run_dir, query, cursors)
         reply = {
@@ -246,6 +263,7 @@ class IncidentDiagnostics:
     async def _last_lines(self, _: Mapping[str, Any]) -> bytes:
         """Handle "last-lines": return the log tails as a JSON list, or empty bytes if there are none."""
         self.log_indexer.poll()
+        await self._log_thread.catch_up()
         lines = await asyncio.to_thread(last_lines, self._run_dir, self._node, self.redactor)
         return json.dumps([line.to_list() for line in lines]).encode() if lines else b""
 

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import re
-import shutil
 import sys
 import time
 from pathlib import Path
@@ -19,9 +18,10 @@ from pathlib import Path
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.log_files import tail
 from keepstep.agent.workers.pool import WorkerProcess
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
+from keepstep.inputs.code_origin import CodeOrigin, origin_by_name
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
+from keepstep.wire.subprocesses import run_program
 
 REQUEST_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20
@@ -108,12 +108,12 @@ def pending_exception(stacks: str) -> str:
 
 def is_own_code(file: str) -> bool:
     """Return whether a frame's file is one of Keepstep's."""
-    return origin_of(file) is CodeOrigin.KEEPSTEP
+    return origin_by_name(file) is CodeOrigin.KEEPSTEP
 
 
 def is_user_code(file: str) -> bool:
     """Return whether a frame's file belongs to the script, as opposed to Keepstep, Python or a library."""
-    return origin_of(file) is CodeOrigin.SCRIPT
+    return origin_by_name(file) is CodeOrigin.SCRIPT
 
 
 async def wait_for_dump(file: Path, before: int, deadline: float) -> bytes:
@@ -129,31 +129,18 @@ async def wait_for_dump(file: Path, before: int, deadline: float) -> bytes:
 
 
 async def _py_spy(pid: int, deadline: float) -> tuple[bytes, str]:
-    bundled = Path(sys.executable).with_name("py-spy")
-    tool = str(bundled) if bundled.exists() else shutil.which("py-spy")
-    if tool is None:
-        return b"", "nowhere: the process does not respond and py-spy is not installed"
+    path = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
     # Without --nonblocking, py-spy would resume a process that was stopped on purpose.
-    child = await asyncio.create_subprocess_exec(
-        tool,
-        "dump",
-        "--nonblocking",
-        "--pid",
-        str(pid),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
+    command = ("py-spy", "dump", "--nonblocking", "--pid", str(pid))
     try:
-        output, errors = await asyncio.wait_for(child.communicate(), max(0.0, deadline - time.monotonic()))
+        child = await run_program(
+            *command, timeout_s=deadline - time.monotonic(), env=os.environ | {"PATH": path}
+        )
     except TimeoutError:
         return b"", "nowhere: py-spy timed out"
-    finally:
-        if child.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                child.kill()
-            await child.wait()
+    except (FileNotFoundError, PermissionError):
+        return b"", "nowhere: the process does not respond and py-spy is not installed"
     if child.returncode:
-        message = errors.decode("utf-8", "backslashreplace").strip()[-200:]
+        message = child.stderr.decode("utf-8", "backslashreplace").strip()[-200:]
         return b"", f"nowhere: py-spy failed: {message}"
-    return output, "py-spy"
+    return child.stdout, "py-spy"

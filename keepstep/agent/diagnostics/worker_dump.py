@@ -26,9 +26,11 @@ from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core import retention
 from keepstep.core.events import WorkerExited
+from keepstep.wire.event_loop import outcome_of, result_within
 from keepstep.wire.memory.shared_memory import WorkerSegment
 
 DEADLINE_S = 2.0
+PROC_WAIT_S = 0.25
 LOG_TAIL_BYTES = 64 << 10
 SUMMARY_LINES = 30
 _PROC_FILES = ("status", "wchan", "stack", "syscall", "cmdline", "limits")
@@ -81,54 +83,69 @@ class WorkerDiagnostics:
         GPU readings continue in the background; see `wait_for_devices`.
         """
         deadline = time.monotonic() + deadline_s
-        pid = worker.pid
         self.summaries[worker.number] = facts
-        folder = self._folder(worker.number)
-        facts["folder"] = str(folder.relative_to(self._run_dir))
+        # The report needs the stacks, so they do not wait for the storage.
+        saving = asyncio.create_task(self._save_files(worker.number, facts, self._collectives(worker.number)))
         # Run in the background so that a slow GPU driver delays only the kill, not the report.
-        reading = asyncio.create_task(self._save_devices(folder))
+        reading = asyncio.create_task(self._save_devices(saving))
         self._reading[reading] = worker.number
         reading.add_done_callback(self._reading.pop)
-        for name in _PROC_FILES:
-            self._write(folder / f"proc-{name}", procfs.read(pid, name))
-        self._save_collectives(worker.number, folder)
-        self._save_logs(worker.number, folder)
-        taken, source = await stacks.take(worker, deadline)
-        self._write(folder / "stacks.txt", taken)
-        facts["stacks_from"] = source
-        facts["stacks"] = _text(taken).splitlines()[:SUMMARY_LINES]
-        facts["main_thread"] = stacks.main_thread(_text(taken))
-        self._write_summary(folder, facts)
+        try:
+            files = await result_within(PROC_WAIT_S, _proc_files, worker.pid) or {}
+            taken, source = await stacks.take(worker, deadline)
+            facts["stacks_from"] = source
+            facts["stacks"] = _text(taken).splitlines()[:SUMMARY_LINES]
+            facts["main_thread"] = stacks.main_thread(_text(taken))
+            folder = await saving
+        finally:
+            saving.cancel()
+        await asyncio.to_thread(
+            self._write, folder, {**files, "stacks.txt": taken, "summary.json": _as_json(facts)}
+        )
 
     async def wait_for_devices(self, worker: int) -> None:
         """Wait until a suspect's GPU readings have been written."""
         if begun := [reading for reading, number in self._reading.items() if number == worker]:
             await asyncio.wait(begun)
 
-    def dump_dead(self, worker: WorkerProcess, event: WorkerExited) -> None:
+    async def dump_dead(self, worker: WorkerProcess, event: WorkerExited) -> None:
         """Dump a dead worker's exit status, counters and last log lines."""
-        folder = self._folder(worker.number)
         summary = {
-            "folder": str(folder.relative_to(self._run_dir)),
             "ended": describe_status(event.status),
             "oom_killed": event.oom_killed,
             **_segment_facts(worker.segment),
         }
         # If the worker was killed as a suspect, keep the details collected while it was alive.
         self.summaries[worker.number] = {**self.summaries.get(worker.number, {}), **summary}
-        self._save_collectives(worker.number, folder)
-        self._save_logs(worker.number, folder)
-        self._write_summary(folder, summary)
+        folder = await self._save_files(worker.number, summary, self._collectives(worker.number))
+        await asyncio.to_thread(self._write, folder, {"summary.json": _as_json(summary)})
 
     def close(self) -> None:
         """Cancel pending GPU readings."""
         for reading in self._reading:
             reading.cancel()
 
-    async def _save_devices(self, folder: Path) -> None:
+    async def _save_devices(self, saving: asyncio.Task[Path]) -> None:
         with contextlib.suppress(OSError):
+            folder = await outcome_of(saving)
             text, source = await host_dump.devices(DEADLINE_S)
-            self._write(folder / "devices.txt", (text or source).encode())
+            await asyncio.to_thread(self._write, folder, {"devices.txt": (text or source).encode()})
+
+    async def _save_files(self, worker: int, summary: dict[str, Any], collectives: bytes) -> Path:
+        """Create a directory with the worker's collectives and last lines, and name it in `summary`."""
+        folder = await asyncio.to_thread(self._folder, worker)
+        summary["folder"] = str(folder.relative_to(self._run_dir))
+        self._folders.setdefault(worker, []).append(summary["folder"])
+        await asyncio.to_thread(self._save_logs, worker, folder, collectives)
+        return folder
+
+    def _collectives(self, worker: int) -> bytes:
+        groups = (
+            detailed_groups(self._recorders.copy(worker), monotonic_offset_s()) if self._recorders else []
+        )
+        return _as_json(groups) if groups else b""
+
+    # ---- in a thread ----
 
     def _folder(self, worker: int) -> Path:
         root = self._run_dir / "evidence"
@@ -137,7 +154,6 @@ class WorkerDiagnostics:
             folder = root / f"worker-{worker}-{number}"
             try:
                 folder.mkdir(parents=True)
-                self._folders.setdefault(worker, []).append(str(folder.relative_to(self._run_dir)))
                 self._kept.append(folder)
                 if len(self._kept) > retention.KEPT_DUMPS:
                     shutil.rmtree(self._kept.popleft(), ignore_errors=True)
@@ -145,25 +161,25 @@ class WorkerDiagnostics:
             except FileExistsError:
                 number += 1
 
-    def _save_logs(self, worker: int, folder: Path) -> None:
+    def _save_logs(self, worker: int, folder: Path, collectives: bytes) -> None:
+        if collectives:
+            (folder / "collectives.json").write_bytes(collectives)
         for stream in STREAMS:
             path = log_path(self._run_dir, worker, stream)
-            self._write(folder / f"{stream}.tail", tail_of_lines(path, LOG_TAIL_BYTES))
+            self._write(folder, {f"{stream}.tail": tail_of_lines(path, LOG_TAIL_BYTES)})
 
-    def _save_collectives(self, worker: int, folder: Path) -> None:
-        groups = (
-            detailed_groups(self._recorders.copy(worker), monotonic_offset_s()) if self._recorders else []
-        )
-        if groups:
-            (folder / "collectives.json").write_text(json.dumps(groups, indent=1) + "\n")
+    def _write(self, folder: Path, files: dict[str, bytes]) -> None:
+        for name, data in files.items():
+            if data:
+                (folder / name).write_bytes(self._redactor.clean(data))
 
-    def _write(self, path: Path, data: bytes | None) -> None:
-        if data:
-            path.write_bytes(self._redactor.clean(data))
 
-    def _write_summary(self, folder: Path, summary: dict[str, Any]) -> None:
-        text = json.dumps(summary, indent=1) + "\n"
-        (folder / "summary.json").write_text(self._redactor.clean_text(text))
+def _proc_files(pid: int) -> dict[str, bytes]:
+    return {f"proc-{name}": procfs.read(pid, name) or b"" for name in _PROC_FILES}
+
+
+def _as_json(value: object) -> bytes:
+    return json.dumps(value, indent=1).encode() + b"\n"
 
 
 def tail_of_lines(path: Path, limit: int) -> bytes:

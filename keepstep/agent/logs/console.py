@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from keepstep.agent.config import AgentConfig, ConsoleLine
-from keepstep.agent.tasks import tick
 from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import WorkerProcess
@@ -24,11 +23,9 @@ from keepstep.core.actions import Announce
 from keepstep.core.state.launch import CHANGE_PREFIX, WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
-from keepstep.wire.file_thread import FileThread
+from keepstep.wire.event_loop import LoopFileThread
 from keepstep.wire.messages import JobSpec
 
-POLL_INTERVAL_S = 0.2
-EXIT_WAIT_S = 5.0
 # Show held output after this long, or a script that never calls init() would print nothing.
 HOLD_LIMIT_S = 10.0
 # A larger backlog is skipped on the console but stays in the file.
@@ -93,17 +90,20 @@ class _Tail:
         self._offset = 0
         self._partial = bytearray()
         self._bar_s = 0.0
+        self._is_failing = False
 
     def skip(self) -> None:
-        """Skip to the current end of the file."""
+        """Skip to the current end of the file, unless a warm-up is hidden. On slow storage, it may have ended."""
+        if self._warming_up:
+            return
         self._partial.clear()
         self._offset = self._size()
 
     def show_last(self, size_bytes: int) -> None:
         """Continue this far before the current end of the file."""
+        self._warming_up = False
         self.skip()
         self._offset = max(0, self._offset - size_bytes)
-        self._warming_up = False
 
     def lines(self) -> Iterator[bytes]:
         """Yield the new complete lines without line endings, except a warm-up's. A partial line is buffered."""
@@ -160,10 +160,14 @@ class _Tail:
         try:
             with self._path.open("rb") as file:
                 file.seek(self._offset)
-                return file.read(size - self._offset)
+                data = file.read(size - self._offset)
         except OSError as error:  # a deleted log file must not stop the job
-            log.warning("cannot read a worker's log: %s", error)
+            if not self._is_failing:
+                log.warning("cannot read a worker's log: %s", error)
+            self._is_failing = True
             return b""
+        self._is_failing = False
+        return data
 
     def _size(self) -> int:
         try:
@@ -191,30 +195,15 @@ class WorkerConsole:
 
     As in torchrun, `redirects` hides streams and `tee` shows them, per slot. Raises UsageError if either is
     malformed.
-
-    Attributes:
-        thread: While `run` is active, call the other methods through it. Their reads could block the event loop.
     """
 
     def __init__(self, sink: Callable[[ConsoleLine], None], run_dir: Path, tee: str, redirects: str) -> None:
-        self.thread = FileThread("keepstep-log-console")
         self._sink = sink
         self._run_dir = run_dir
         self._tee = parse_streams(tee, "--tee")
         self._redirects = parse_streams(redirects, "--redirects")
         self._followed: dict[int, _Followed] = {}
         self._notice_due = (tee, redirects) == ("0", "0")
-
-    async def run(self) -> None:
-        """Print new output until cancelled."""
-        self.thread.start()
-        try:
-            while True:
-                await tick(POLL_INTERVAL_S)
-                self.thread.poll(self.poll)
-        finally:
-            if not self.thread.stop(EXIT_WAIT_S):
-                log.warning("the workers' last lines are not shown: %s does not respond", self._run_dir)
 
     def follow(
         self,
@@ -367,21 +356,28 @@ class ConsoleRouter:
     workers.
     """
 
-    def __init__(self, config: AgentConfig, announcements: AnnouncedMembership) -> None:
+    def __init__(
+        self, config: AgentConfig, announcements: AnnouncedMembership, thread: LoopFileThread
+    ) -> None:
+        self._thread = thread
         self._config = config
         self._announcements = announcements
         self._console: WorkerConsole | None = None
 
-    def open(self, spec: JobSpec, run_dir: Path) -> WorkerConsole | None:
+    def open(self, spec: JobSpec, run_dir: Path) -> None:
         """Create the console if configured. Raises UsageError if the job's -t or -r value is malformed."""
         if self._config.console is not None:
             self._console = WorkerConsole(self._config.console, run_dir, spec.tee, spec.redirects)
-        return self._console
+
+    def poll(self) -> None:
+        """Print new output. Unlike the other methods, call it on the thread."""
+        if self._console is not None:
+            self._console.poll()
 
     def follow(self, worker: WorkerProcess, rank: int | None = None, *, warms_up: bool = False) -> None:
         """Follow a new worker. If it has a rank, show its output from the first line."""
         if self._console is not None:
-            self._console.thread.run(
+            self._thread.run(
                 partial(
                     self._console.follow,
                     worker.number,
@@ -391,12 +387,12 @@ class ConsoleRouter:
                 )
             )
             if rank is not None:
-                self._console.thread.run(partial(self._console.promoted, worker.number, rank, 0, fresh=True))
+                self._thread.run(partial(self._console.promoted, worker.number, rank, 0, fresh=True))
 
     def adopt(self, worker: WorkerProcess) -> None:
         """Follow an adopted worker from its current position."""
         if self._console is not None:
-            self._console.thread.run(partial(self._console.follow, worker.number, worker.slot, from_now=True))
+            self._thread.run(partial(self._console.follow, worker.number, worker.slot, from_now=True))
             if self._announcements.newest is not None:
                 self.announced(worker.number, self._announcements.newest)
 
@@ -409,23 +405,23 @@ class ConsoleRouter:
         generation = announce.generation
         if worker in generation.members:
             rank = generation.rank_of(worker)
-            self._console.thread.run(
+            self._thread.run(
                 partial(self._console.promoted, worker, rank, generation.number, fresh=generation.fresh)
             )
-        elif self._announcements.why_fenced(worker) is not None:
-            self._console.thread.run(partial(self._console.hide, worker))
+        elif self._announcements.has_been_member(worker):
+            self._thread.run(partial(self._console.hide, worker))
 
     def hide(self, worker: int) -> None:
         """Hide a spare's output."""
         if self._console is not None:
-            self._console.thread.run(partial(self._console.hide, worker))
+            self._thread.run(partial(self._console.hide, worker))
 
     def on_hello(self, worker: int) -> None:
         """Note that a worker has called init()."""
         if self._console is not None:
-            self._console.thread.run(partial(self._console.on_hello, worker))
+            self._thread.run(partial(self._console.on_hello, worker))
 
     def ended(self, worker: int, *, failed: bool) -> None:
         """Flush the output of a worker that has exited."""
         if self._console is not None:
-            self._console.thread.run(partial(self._console.ended, worker, failed=failed))
+            self._thread.run(partial(self._console.ended, worker, failed=failed))

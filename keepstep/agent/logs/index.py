@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import json
 import logging
 import os
@@ -24,13 +23,13 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from keepstep.agent.tasks import tick
-from keepstep.agent.workers.log_files import STREAMS, free_middle, log_path
+from keepstep.agent.workers.log_files import STREAMS, append_whole, free_middle, log_path
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.core import retention
 from keepstep.core.types import Generation
-from keepstep.wire.file_thread import FileThread
 
-POLL_INTERVAL_S = 0.2
-EXIT_WAIT_S = 2.0
+WRITE_INTERVAL_S = 2.0  # each write costs a file server several requests
+MAX_UNWRITTEN_ENTRIES = 1024  # per log; later output then gets the time at which the storage returns
 _ENTRY = struct.Struct("<QQQ")
 _WORD_BYTES = 8
 _MIN_TIME_NS = 10**17  # 1973; larger than any offset, which distinguishes timestamps from offsets
@@ -52,6 +51,7 @@ class _Followed:
     paths: dict[str, str]  # stream -> log path
     seen: dict[str, int] = field(default_factory=dict)  # stream -> log size
     indexed: dict[str, int] = field(default_factory=dict)  # stream -> end of the indexed range
+    unwritten: dict[str, bytes] = field(default_factory=dict)  # stream -> entries
     freed: dict[str, int] = field(default_factory=dict)  # stream -> end of the freed range
     rank: int | None = None
     generation: int | None = None
@@ -60,42 +60,46 @@ class _Followed:
 class LogIndexer:
     """Indexes the logs of this node's live workers. `living` returns their numbers and slots.
 
-    Steps need the agent's event loop, so while `run` is active, only a thread touches the files.
+    Steps need the agent's event loop, so only the thread of `logs` touches the files.
     """
 
-    def __init__(self, node: str, run_dir: Path, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
+    def __init__(self, node: str, logs: LogStorage, living: Callable[[], Iterable[tuple[int, int]]]) -> None:
         self._node = node
-        self._run_dir = run_dir
+        self._run_dir = logs.run_dir
         self._living = living
         self._followed: dict[int, _Followed] = {}
         self._pending_roles: dict[Path, bytes] = {}  # role lines that are not written yet
-        self._thread = FileThread("keepstep-log-index")
+        self._thread = logs.thread
+        self._write_at_s = 0.0
         self._warned = False
         self._warned_of_size = False
 
     async def run(self) -> None:
-        """Poll the logs until cancelled."""
-        self._thread.start()
-        try:
-            while True:
-                self._thread.poll(partial(self._poll, list(self._living())))
-                await self.free_space()
-                await tick(POLL_INTERVAL_S)
-        finally:
-            self._thread.stop(EXIT_WAIT_S)
+        """Keep the logs within their limit until cancelled."""
+        while True:
+            await tick(WRITE_INTERVAL_S)
+            await self.free_space()
 
-    def poll(self) -> None:
-        """Index new output."""
-        self._thread.run(partial(self._poll, list(self._living())))
+    def poll(self, *, may_defer: bool = False) -> None:
+        """Index new output. With `may_defer`, the entries stay in memory for up to WRITE_INTERVAL_S."""
+        self._thread.run(partial(self._poll, list(self._living()), may_defer=may_defer))
 
-    def _poll(self, living: list[tuple[int, int]]) -> None:
+    def _poll(self, living: list[tuple[int, int]], *, may_defer: bool) -> None:
+        self._note_sizes(living)
+        if may_defer and time.monotonic() < self._write_at_s:
+            return
+        self._write_at_s = time.monotonic() + WRITE_INTERVAL_S
+        for followed in self._followed.values():
+            self._write_entries(followed)
+        for path in list(self._pending_roles):
+            self._flush_roles(path)
+
+    def _note_sizes(self, living: list[tuple[int, int]]) -> None:
         for worker, slot in living:
             if worker not in self._followed:
                 self._follow(worker, slot)
         for followed in self._followed.values():
             self._index_growth(followed)
-        for path in list(self._pending_roles):
-            self._flush_roles(path)
 
     async def free_space(self) -> None:
         """Free the middle of the logs that have become too long. It uses a thread, because that may take long."""
@@ -122,7 +126,7 @@ class LogIndexer:
         self._thread.run(partial(self._record_ranks, generation, list(self._living())))
 
     def _record_ranks(self, generation: Generation, living: list[tuple[int, int]]) -> None:
-        self._poll(living)
+        self._note_sizes(living)
         for followed in self._followed.values():
             rank = generation.rank_of(followed.worker)
             if rank is None and followed.rank is None:
@@ -140,6 +144,7 @@ class LogIndexer:
         followed = self._followed.pop(worker, None)
         if followed is not None:
             self._index_growth(followed)
+            self._write_entries(followed)
             self._record_role(followed, {"event": "ended", "how": how})
 
     def _follow(self, worker: int, slot: int) -> None:
@@ -157,15 +162,20 @@ class LogIndexer:
 
     def _index_growth(self, followed: _Followed) -> None:
         for stream, path in followed.paths.items():
-            size, indexed = _size(path), followed.indexed[stream]
-            followed.seen[stream] = size
-            if size != indexed:
-                entry = _ENTRY.pack(min(indexed, size), size, time.time_ns())
-                index = times_path(self._run_dir, followed.worker, stream)
-                if self._append(index, entry):
-                    followed.indexed[stream] = size
-                    if _size(str(index)) > retention.MAX_LOG_INDEX_BYTES:
-                        _thin(index)
+            size = followed.seen[stream] = _size(path, default=followed.seen[stream])
+            indexed = followed.indexed[stream]
+            entries = followed.unwritten.get(stream, b"")
+            if size != indexed and len(entries) < MAX_UNWRITTEN_ENTRIES * _ENTRY.size:
+                followed.unwritten[stream] = entries + _ENTRY.pack(min(indexed, size), size, time.time_ns())
+                followed.indexed[stream] = size
+
+    def _write_entries(self, followed: _Followed) -> None:
+        for stream, entries in list(followed.unwritten.items()):
+            index = times_path(self._run_dir, followed.worker, stream)
+            if size := self._append(index, entries):
+                del followed.unwritten[stream]
+                if size > retention.MAX_LOG_INDEX_BYTES:
+                    _thin(index)
 
     def _record_role(self, followed: _Followed, role: dict[str, Any]) -> None:
         role = {"time_ns": time.time_ns(), **role, **followed.seen}
@@ -177,15 +187,15 @@ class LogIndexer:
         if self._append(path, self._pending_roles[path]):
             del self._pending_roles[path]
 
-    def _append(self, path: Path, data: bytes) -> bool:
+    def _append(self, path: Path, data: bytes) -> int | None:
+        """Return the file's new size, or None after a failure."""
         try:
-            _append_whole(path, data)
+            return append_whole(path, data)
         except OSError as error:  # a full disk
             if not self._warned:
                 self._warned = True
                 log.warning("cannot write the log index: %s", error)
-            return False
-        return True
+            return None
 
 
 class TimeIndex:
@@ -271,24 +281,12 @@ def _thin(index: Path) -> None:
         half = len(data) // (2 * _ENTRY.size) * _ENTRY.size
         older = [data[at : at + _ENTRY.size] for at in range(0, half, 2 * _ENTRY.size)]
         draft.unlink(missing_ok=True)
-        _append_whole(draft, b"".join(older) + data[half:])
+        append_whole(draft, b"".join(older) + data[half:])
         draft.replace(index)
 
 
-def _append_whole(path: Path, data: bytes) -> None:
-    """Append all of `data` or none of it. Raises OSError."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-    try:
-        size = os.fstat(descriptor).st_size
-        if os.write(descriptor, data) < len(data):
-            os.ftruncate(descriptor, size)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    finally:
-        os.close(descriptor)
-
-
-def _size(path: str) -> int:
+def _size(path: str, default: int = 0) -> int:
     try:
         return os.stat(path).st_size  # hot path: avoid Path
     except OSError:
-        return 0
+        return default

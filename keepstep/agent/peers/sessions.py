@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -98,7 +99,15 @@ class AgentHandler:
                 self._take(message)
                 self._send(encode(PeerWelcome(node=self._node)))
             case _:
-                self._send(encode(self._on_failover_message(message)))
+                reply = self._on_failover_message(message)
+                if isinstance(reply, asyncio.Task):
+                    reply.add_done_callback(self._send_result)
+                else:
+                    self._send(encode(reply))
+
+    def _send_result(self, reply: asyncio.Task[Any]) -> None:
+        if not reply.cancelled():
+            self._send(encode(reply.result()))
 
     def closed(self) -> None:
         pass

@@ -209,7 +209,7 @@ class Sampler:
 def children_cpu_s(leaders: set[int]) -> dict[int, float]:
     """Return the CPU time of all other processes in each leader's session, including exited children."""
     ticks = dict.fromkeys(leaders, 0)
-    for pid in procfs.pids():
+    for pid in procfs.pids_in(leaders, os.getsid):
         found = procfs.stat(pid)
         if found is not None and found.session in leaders:
             ticks[found.session] += found.children_ticks + (0 if pid == found.session else found.cpu_ticks)

@@ -26,6 +26,7 @@ from keepstep import clock
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.environment import backfill_environment
 from keepstep.agent.workers.guardian import Guardian
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
@@ -85,6 +86,7 @@ MAX_RESENT_EXITS = 64  # exits kept for resending after a reconnect
 CANNOT_RUN_STATUS = 127  # same status as a shell
 SWEEP_INTERVAL_S = 0.01
 DEVICE_LIMIT_S = 5.0  # wait for the driver after the processes have exited
+EXIT_WAIT_S = 30.0
 LOWEST_PRIORITY = 19
 
 log = logging.getLogger(__name__)
@@ -111,15 +113,18 @@ class _Run:
 class BackfillRunner:
     """Manages this node's backfill runs. `send(event)` notifies the controller."""
 
-    def __init__(self, run_dir: Path, send: Callable[[BackfillEnded], None]) -> None:
-        self._run_dir = run_dir
+    def __init__(self, logs: LogStorage, send: Callable[[BackfillEnded], None]) -> None:
+        self._logs = logs
         self._send = send
         self._grace_s = DEFAULT_GRACE_S
         self._segments: Path | None = None
         self._guarded = False
         self._guardian: Guardian | None = None
+        self._guarding: asyncio.Future[Guardian] | None = None
         self._shutting_down = False
         self.slot_gpus: tuple[str, ...] | None = None  # if the controller has assigned them
+        self._starting: dict[int, StartBackfill] = {}
+        self._start_tasks: dict[int, asyncio.Task[None]] = {}
         self._runs: dict[int, _Run] = {}
         self._ended: dict[int, BackfillEnded] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -136,9 +141,11 @@ class BackfillRunner:
     @property
     def reported_runs(self) -> dict[int, int]:
         """The latest run of each backfill job whose exit has been or will be reported."""
-        return {event.fill: event.run for event in self._ended.values()} | {
-            run.fill: run.run for run in self._runs.values()
-        }
+        return (
+            {event.fill: event.run for event in self._ended.values()}
+            | {run.fill: run.run for run in self._runs.values()}
+            | {action.fill: action.run for action in self._starting.values()}
+        )
 
     def resend(self) -> None:
         """Resend recent exits, which may have been lost with the connection."""
@@ -149,32 +156,49 @@ class BackfillRunner:
         """Start or stop a backfill job. Starts are ignored during shutdown."""
         if isinstance(action, StopBackfill):
             self._end(action)
-        elif not self._shutting_down and action.fill not in self._runs:
-            self._start(action)
+        elif not self._shutting_down and action.fill not in self._runs.keys() | self._starting.keys():
+            self._ended.pop(action.fill, None)
+            self._starting[action.fill] = action
+            self._start_tasks[action.fill] = self._spawn(self._start(action))
 
     async def end_all(self, grace_s: float = 0.0) -> None:
         """Stop all backfill jobs for shutdown and wait until their processes are gone."""
         self._shutting_down = True
+        for fill in list(self._starting):
+            self._cancel_start(fill)
         for run in self._runs.values():
             self._request_stop(run, min(grace_s, self._grace_s))
-        while self._tasks:
-            await asyncio.wait(self._tasks)
+        # The search for their processes may be blocked by any process that waits for a file server.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s + EXIT_WAIT_S):
+                while self._tasks:
+                    await asyncio.wait(self._tasks)
         if self._guardian is not None:
             await asyncio.to_thread(self._guardian.dismiss)
             self._guardian = None
 
-    def _start(self, action: StartBackfill) -> None:
+    def _cancel_start(self, fill: int) -> None:
+        """Free the slot at once. A process that still starts is killed."""
+        self._start_tasks.pop(fill).cancel()
+        self._report(BackfillEnded(fill=fill, run=self._starting.pop(fill).run, status=-signal.SIGTERM))
+
+    async def _start(self, action: StartBackfill) -> None:
         """Start the command. A failure to start is reported as an exit."""
         assert self._segments is not None
-        if not self._guarded:
-            self._guardian, self._guarded = Guardian(self._segments), True
-        self._ended.pop(action.fill, None)
         mark = str(self._segments / f"{action.fill}-{action.run}")
         environment = backfill_environment(action, mark=mark, slot_gpus=self.slot_gpus)
         try:
-            output = self._open_log(action.fill)
-            try:
-                process = Process.start(
+            if not self._guarded:
+                self._guarded = True
+                self._guarding = asyncio.ensure_future(asyncio.to_thread(Guardian, self._segments))
+            if self._guarding is not None:
+                await asyncio.wait([self._guarding])
+                self._guarded = self._guarding.exception() is None
+                self._guardian = self._guarding.result()
+            async with self._logs.opened(self._logs.run_dir / "fill" / f"fill-{action.fill}.log") as (
+                output,
+            ):
+                process = await Process.start(
                     action.command,
                     environment,
                     directory=action.directory or None,
@@ -183,14 +207,16 @@ class BackfillRunner:
                     on_exit=lambda: self._spawn_sweep(run),
                     kill_group_on_exit=False,
                 )
-            finally:
-                os.close(output)
         except (OSError, ValueError) as error:
             why = f"cannot start the command: {error}"
             self._report(
                 BackfillEnded(fill=action.fill, run=action.run, status=CANNOT_RUN_STATUS, detail=why)
             )
             return
+        finally:
+            if self._starting.get(action.fill) is action:
+                del self._starting[action.fill]
+                del self._start_tasks[action.fill]
         with contextlib.suppress(OSError):  # already exited
             os.setpriority(os.PRIO_PGRP, process.pid, LOWEST_PRIORITY)
         run = self._runs[action.fill] = _Run(
@@ -201,6 +227,8 @@ class BackfillRunner:
         run = self._runs.get(action.fill)
         if run is not None and run.run == action.run:
             self._request_stop(run, self._grace_s)
+        elif action.fill in self._starting and self._starting[action.fill].run == action.run:
+            self._cancel_start(action.fill)
         else:
             unknown = BackfillEnded(fill=action.fill, run=action.run, status=None)
             self._send(self._ended.get(action.fill, unknown))
@@ -255,16 +283,10 @@ class BackfillRunner:
             del self._ended[next(iter(self._ended))]
         self._send(event)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._tasks.discard)
-
-    def _open_log(self, fill: int) -> int:
-        """Open the log that all runs of a backfill job append to."""
-        folder = self._run_dir / "fill"
-        folder.mkdir(parents=True, exist_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-        return os.open(folder / f"fill-{fill}.log", flags, 0o600)
+        return task
 
 
 def _signal(pids: Iterable[int], number: int) -> None:

@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import procfs, stale_locks
+from keepstep.inputs.mounts import MountGuard
 from keepstep.inputs.temporary_space import with_room_first
 from keepstep.wire.identity import pid_scope
 
@@ -65,7 +66,14 @@ def socket_parents() -> list[str]:
     """Return where a socket directory may be, in order of preference."""
     chosen = os.environ.get("TMPDIR", "")
     is_usable = os.path.isabs(chosen) and len(os.fsencode(chosen)) <= _MAX_SOCKET_PARENT_BYTES
-    return with_room_first([str(SOCKETS), chosen if is_usable else "", "/var/tmp", str(SHARED_MEMORY)])
+    return with_room_first(
+        [
+            str(SOCKETS),
+            chosen if is_usable else "",
+            MountGuard().resolve("/var/tmp") or "",
+            str(SHARED_MEMORY),
+        ]
+    )
 
 
 def make_socket_dir() -> Path:

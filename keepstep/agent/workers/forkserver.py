@@ -10,17 +10,19 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from keepstep import clock
 from keepstep.agent.workers import limits, procfs
 from keepstep.agent.workers.process import KILL_DEADLINE_S
 from keepstep.errors import UsageError
+from keepstep.wire.event_loop import in_background, outcome_of
 from keepstep.wire.forking import FORK_TIMEOUT_S, MAX_MESSAGE_BYTES, ForkChannel, WaitingChild, socket_pair
+from keepstep.wire.subprocesses import popen
 
 log = logging.getLogger(__name__)
 
@@ -29,31 +31,41 @@ IMPORT_TIMEOUT_S = 600.0
 # A spare starts normally once it has waited this long for the imports, or they have used no CPU time for that long.
 SPARE_WAIT_S = 60.0
 STALLED_S = 5.0
+RETRY_S = 600.0  # after a server has failed to start or to import, as in an outage of its storage
 
 
 class ForkServer:
-    """A server process. The constructor raises OSError.
+    """A server process. Create it with `start` or `preloading`, which raise OSError."""
 
-    Args:
-        program: The start of its command line, which the number of its descriptor and `arguments` follow.
-        output: The descriptor for its standard output and error.
-    """
+    def __init__(self, process: subprocess.Popen[bytes], connection: socket.socket) -> None:
+        self._process = process
+        self._socket = connection
+        self.channel = ForkChannel(connection)
 
-    def __init__(
-        self,
+    @classmethod
+    async def start(
+        cls,
         program: Sequence[str],
         arguments: Sequence[str],
         environment: Mapping[str, str],
         *,
         directory: str | None = None,
         output: int = subprocess.DEVNULL,
-    ) -> None:
-        self._socket, child_socket = socket_pair()
-        self.channel = ForkChannel(self._socket)
-        with child_socket:
+        cpus: Collection[int] = (),
+    ) -> ForkServer:
+        """Start a server.
+
+        Args:
+            program: The start of its command line, which the number of its descriptor and `arguments` follow.
+            output: The descriptor for its standard output and error.
+        """
+        connection, child_socket = socket_pair()
+        with child_socket, contextlib.ExitStack() as on_error:
+            on_error.callback(connection.close)
             number = child_socket.fileno()
-            self._process = subprocess.Popen(
+            process = await popen(
                 [*program, str(number), *arguments],
+                cpus=cpus,
                 env=environment,
                 cwd=directory,
                 pass_fds=[number],
@@ -62,12 +74,16 @@ class ForkServer:
                 stderr=output,
                 start_new_session=True,
             )
-        limits.restore_for_child(self._process.pid)
+            on_error.pop_all()
+        limits.restore_for_child(process.pid)
+        return cls(process, connection)
 
     @classmethod
-    def preloading(cls, modules: str, environment: Mapping[str, str]) -> ForkServer:
+    async def preloading(cls, modules: str, environment: Mapping[str, str]) -> ForkServer:
         """Start the server of `--preload`. `environment` holds the variables common to all workers."""
-        return cls([sys.executable, "-u", "-m", "keepstep.worker.forkserver"], [modules], environment)
+        return await cls.start(
+            [sys.executable, "-u", "-m", "keepstep.worker.forkserver"], [modules], environment
+        )
 
     async def ready(self) -> str | None:
         """Wait for the imports, and return the reason if forking is unsafe. Raises UsageError if they fail."""
@@ -116,131 +132,109 @@ async def _receive(connection: socket.socket, timeout_s: float) -> bytes:
 class SpareForks:
     """Provides forked processes for spares. No failure of the server blocks the agent, or keeps a spare from starting.
 
-    The first request starts the server. One that has refused or failed is not used or started again.
+    The first request starts the server. One that has refused to fork, or has failed to, is not used or started again.
     """
 
     def __init__(self) -> None:
         self._server: ForkServer | None = None
         self._loading: asyncio.Task[None] | None = None
-        self._requests: set[asyncio.Task[WaitingChild | None]] = set()
-        self._is_usable = True
+        self._start_at_s = -math.inf
+        self._is_usable = False
 
-    def request(
-        self, start_server: Callable[[], ForkServer], use: Callable[[WaitingChild | None], None]
-    ) -> None:
-        """Call `use`, now or later, with a child or with None for a normal start. A child that it leaves is ended."""
-        if self._is_usable and self._server is None:
-            try:
-                self._server = start_server()
-                self._loading = asyncio.create_task(self._load(self._server))
-            except (OSError, UsageError) as error:
-                self._give_up(str(error))
-        if self._is_usable:
-            request = asyncio.create_task(self._fork())
-            self._requests.add(request)
-            request.add_done_callback(partial(self._deliver, use))
-        else:
-            use(None)
+    async def child(self, start_server: Callable[[], Awaitable[ForkServer]]) -> WaitingChild | None:
+        """Return a child, which the caller must run or discard, or None for a normal start."""
+        if clock.running_s() >= self._start_at_s:
+            self._start_at_s = math.inf
+            self._loading = asyncio.create_task(self._load(start_server))
+        deadline_s = clock.running_s() + SPARE_WAIT_S
+        while self._loading is not None and not self._loading.done():
+            ticks = self._cpu_ticks()
+            await asyncio.wait([self._loading], timeout=STALLED_S)
+            is_late = self._cpu_ticks() == ticks or clock.running_s() > deadline_s
+            if is_late and not self._loading.done():
+                log.warning("a spare imports torch itself, because the fork server's imports are slow")
+                return None
+        if self._server is None or not self._is_usable:
+            return None
+        try:
+            return await self._server.fork()
+        except OSError as error:
+            # It is not killed, because the exit statuses of its children would be lost with it.
+            if self._is_usable:
+                _warn_of_imports(f"the fork server has failed ({error})")
+            self._is_usable = False
+            return None
 
     def cancel(self) -> None:
-        """Drop all requests, and take no more."""
+        """Provide no more children."""
         self._is_usable = False
-        for task in filter(None, (*self._requests, self._loading)):
-            task.cancel()
-        self._requests.clear()
+        self._start_at_s = math.inf
+        if self._loading is not None:
+            self._loading.cancel()
 
     def close(self) -> None:
         """Stop the server, on any thread. Call `cancel` first."""
         if self._server is not None:
             self._server.close()
 
-    async def _load(self, server: ForkServer) -> None:
+    def _cpu_ticks(self) -> int | None:
+        return None if self._server is None else self._server.cpu_ticks()
+
+    async def _load(self, start_server: Callable[[], Awaitable[ForkServer]]) -> None:
+        self._server = None
         try:
+            self._server = await start_server()
             # Many scripts cannot be forked, so that is no warning. The server's log has the reason.
-            if await server.ready() is not None:
-                self._is_usable = False
-        except UsageError as error:
-            self._give_up(str(error))
-        if not self._is_usable:
-            asyncio.get_running_loop().run_in_executor(None, server.close)
+            self._is_usable = await self._server.ready() is None
+        except (OSError, UsageError) as error:
+            _warn_of_imports(str(error))
+            self._start_at_s = clock.running_s() + RETRY_S
+        if self._server is not None and not self._is_usable:
+            in_background(self._server.close)
 
-    async def _fork(self) -> WaitingChild | None:
-        assert self._server is not None and self._loading is not None
-        deadline_s = clock.running_s() + SPARE_WAIT_S
-        while not self._loading.done():
-            ticks = self._server.cpu_ticks()
-            await asyncio.wait([self._loading], timeout=STALLED_S)
-            is_late = self._server.cpu_ticks() == ticks or clock.running_s() > deadline_s
-            if is_late and not self._loading.done():
-                log.warning("a spare imports torch itself, because the fork server's imports are slow")
-                return None
-        try:
-            return await self._server.fork() if self._is_usable else None
-        except OSError as error:
-            # It is not killed, because the exit statuses of its children would be lost with it.
-            self._give_up(f"the fork server has failed ({error})")
-            return None
 
-    def _deliver(
-        self, use: Callable[[WaitingChild | None], None], request: asyncio.Task[WaitingChild | None]
-    ) -> None:
-        child = None if request.cancelled() else request.result()
-        try:
-            if request in self._requests:
-                self._requests.remove(request)
-                use(child)
-        finally:
-            if child is not None:
-                child.discard()
-
-    def _give_up(self, reason: str) -> None:
-        if self._is_usable:
-            log.warning("spares and drills import torch themselves, and are not forked: %s", reason)
-        self._is_usable = False
+def _warn_of_imports(reason: str) -> None:
+    log.warning("spares and drills import torch themselves, and are not forked: %s", reason)
 
 
 class Preloader:
-    """Starts the fork server and defers worker starts until its imports have finished."""
+    """Starts the fork server of `--preload`.
+
+    Attributes:
+        server: After `load`, None if workers start normally.
+    """
 
     def __init__(self) -> None:
-        self._server: ForkServer | None = None
+        self.server: ForkServer | None = None
         self._loading: asyncio.Task[None] | None = None
-        self._error: UsageError | None = None
 
-    @property
-    def server(self) -> ForkServer | None:
-        """The fork server, or None if workers start normally. Raises UsageError if the imports failed."""
-        if self._error is not None:
-            raise self._error
-        return self._server
-
-    def load(self, modules: str, environment: Callable[[], Mapping[str, str]]) -> None:
-        """Start the imports. Only the first call has an effect and evaluates `environment()`."""
+    async def load(self, modules: str, environment: Callable[[], Mapping[str, str]]) -> None:
+        """Wait for the imports. The first call begins them, as does the first after a failure. Raises UsageError."""
         if self._loading is None:
-            self._server = ForkServer.preloading(modules, environment())
-            self._loading = asyncio.create_task(self._load(self._server))
+            self._loading = asyncio.create_task(self._load(modules, environment()))
+        await outcome_of(self._loading)
 
-    def when_loaded(self, start: Callable[[], None]) -> None:
-        """Call `start` once the imports have ended, which may be now."""
-        if self._loading is None or self._loading.done():
-            start()
-        else:
-            self._loading.add_done_callback(lambda _: start())
+    def cancel(self) -> None:
+        """Cancel the calls of `load`."""
+        if self._loading is not None:
+            self._loading.cancel()
 
     def close(self) -> None:
-        """Stop the server. Forked workers keep running."""
-        if self._server is not None:
-            self._server.close()
+        """Stop the server, on any thread. Forked workers keep running."""
+        if self.server is not None:
+            self.server.close()
 
-    async def _load(self, server: ForkServer) -> None:
+    async def _load(self, modules: str, environment: Mapping[str, str]) -> None:
         try:
-            if reason := await server.ready():
-                self._server = None
-                log.warning(
-                    "--preload is ignored: %s, so forked workers could not use a GPU. "
-                    "Remove that module from --preload.",
-                    reason,
-                )
-                await asyncio.to_thread(server.close)  # releasing a CUDA context can take seconds
-        except UsageError as error:
-            self._error = UsageError(f"--preload: {error}")
+            self.server = await ForkServer.preloading(modules, environment)
+            reason = await self.server.ready()
+        except (OSError, UsageError) as error:
+            if self.server is not None:
+                in_background(self.server.close)
+            self.server = None
+            self._loading = None
+            raise UsageError(f"--preload: {error}") from None
+        if reason:
+            log.warning("--preload is ignored: %s", reason)
+            await asyncio.to_thread(self.server.close)  # releasing a CUDA context can take seconds
+            self.server = None

@@ -7,6 +7,7 @@ and needs code between fork and exec.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -38,14 +39,15 @@ class Guardian:
         )
 
     def dismiss(self) -> None:
-        """Let the helper run its cleanup and exit. Blocks for up to END_DEADLINE_S."""
+        """Let the helper run its cleanup and exit. Blocks for up to twice END_DEADLINE_S."""
         assert self._child.stdin is not None
         self._child.stdin.close()
         try:
             self._child.wait(END_DEADLINE_S)
         except subprocess.TimeoutExpired:
             self._child.kill()
-            self._child.wait()
+            with contextlib.suppress(subprocess.TimeoutExpired):  # it is stuck in the kernel
+                self._child.wait(END_DEADLINE_S)
 
 
 def main(segments: Path, *remove: Path) -> None:

@@ -123,6 +123,11 @@ def _copy(source: str, path: Path) -> None:
     draft = path.with_name(".restoring")
     try:
         shutil.copy(source, draft)
-        os.link(draft, path)  # unlike a rename, this does not replace a newer version
+        try:
+            os.link(draft, path)  # unlike a rename, this does not replace a newer version
+        except OSError:  # TMPDIR may have no hard links
+            if os.path.lexists(path):
+                raise
+            draft.rename(path)
     finally:
         draft.unlink(missing_ok=True)

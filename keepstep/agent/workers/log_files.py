@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import errno
 import os
 from pathlib import Path
 
@@ -10,6 +12,8 @@ from keepstep.core import retention
 
 STREAMS = ("stdout", "stderr")
 _PUNCH_HOLE = 0x3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_fallocate = ctypes.CDLL(None, use_errno=True).fallocate
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 def log_path(run_dir: Path, worker: int, stream: str, prefix: str = "worker") -> Path:
@@ -17,18 +21,40 @@ def log_path(run_dir: Path, worker: int, stream: str, prefix: str = "worker") ->
     return run_dir / "logs" / f"{prefix}-{worker}.{stream}"
 
 
-def open_logs(run_dir: Path, worker: int, prefix: str = "worker") -> tuple[int, int]:
-    """Open a worker's stdout and stderr logs in append mode, so that concurrent writers cannot overwrite
-    data.
-    """
-    (run_dir / "logs").mkdir(parents=True, exist_ok=True)
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-    stdout = os.open(log_path(run_dir, worker, "stdout", prefix), flags, 0o600)
+def log_paths(run_dir: Path, worker: int, prefix: str = "worker") -> list[Path]:
+    """Return the paths of a worker's stdout and stderr."""
+    return [log_path(run_dir, worker, stream, prefix) for stream in STREAMS]
+
+
+def open_for_append(path: Path) -> int:
+    """Open a private file so that concurrent writers cannot overwrite data."""
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+
+
+def append_whole(path: Path, data: bytes) -> int:
+    """Append all of `data` or none of it, and return the file's size. Raises OSError."""
+    descriptor = open_for_append(path)
+    start = None
     try:
-        return stdout, os.open(log_path(run_dir, worker, "stderr", prefix), flags, 0o600)
+        try:
+            written = os.write(descriptor, data)
+            start = os.lseek(descriptor, 0, os.SEEK_CUR) - written  # unlike fstat, this asks no server
+        finally:
+            os.close(descriptor)  # NFS reports a full quota only here
+        if written < len(data):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     except OSError:
-        os.close(stdout)
+        if start is not None:
+            with contextlib.suppress(OSError):
+                os.truncate(path, start)
         raise
+    return start + written
+
+
+def punch_hole(descriptor: int, start: int, end: int) -> None:
+    """Free a part of a file, which then reads as zero bytes. Raises OSError."""
+    if _fallocate(descriptor, _PUNCH_HOLE, start, end - start):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def free_middle(path: str, end: int) -> None:
@@ -39,11 +65,8 @@ def free_middle(path: str, end: int) -> None:
     Raises:
         OSError: If the file system cannot do that.
     """
-    fallocate = ctypes.CDLL(None, use_errno=True).fallocate
-    fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
     with open(path, "r+b") as file:
-        if fallocate(file.fileno(), _PUNCH_HOLE, retention.LOG_START_BYTES, end - retention.LOG_START_BYTES):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        punch_hole(file.fileno(), retention.LOG_START_BYTES, end)
 
 
 def freed_range(path: Path) -> range:

@@ -10,18 +10,18 @@ from pathlib import Path
 from keepstep.agent.workers.log_files import tail
 
 TAIL_BYTES = 8192
-_DISK_ERRNO = (
+DISK_ERRNO = (
     *(errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ESTALE, errno.ENOTCONN),
     *(errno.ENOSPC, errno.EDQUOT, errno.EROFS),
 )
 _MACHINE_ERROR = re.compile(
     "|".join(
         [
-            *(re.escape(os.strerror(number)) for number in _DISK_ERRNO),
+            *(re.escape(os.strerror(number)) for number in DISK_ERRNO),
             r"No such device\b",
             r"file write failed",  # torch.save hides the error's number
             # These three are mistakes of the script.
-            r"CUDA error(?!: (out of memory|device-side assert|invalid device ordinal))",
+            r"(CUDA|HIP) error(?!: (out of memory|device-side assert|invalid device ordinal))",
         ]
     )
 )

@@ -86,6 +86,9 @@ class AnnouncedMembership:
         """Return a worker's rank in the latest generation."""
         return None if self.newest is None else self.newest.generation.rank_of(worker)
 
+    def has_been_member(self, worker: int) -> bool:
+        return worker in self._member_since
+
     def why_fenced(self, worker: int) -> str | None:
         """Return why a worker is fenced, or None if it is not."""
         if self.newest is None or worker not in self._member_since:

@@ -10,7 +10,7 @@ import shutil
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,11 +29,11 @@ from keepstep.agent.workers.environment import (
     worker_environment,
 )
 from keepstep.agent.workers.forkserver import ForkServer, Preloader, SpareForks
-from keepstep.agent.workers.log_files import log_path, open_logs
-from keepstep.agent.workers.machine_errors import machine_error_in
+from keepstep.agent.workers.log_files import log_paths
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.prestart import PrestartedProcess, has_room_for, warn_of_cold_start
-from keepstep.agent.workers.process import Process, bound_to
+from keepstep.agent.workers.process import Process
 from keepstep.agent.workers.server import WorkerConnection
 from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare, StartWorker
@@ -49,6 +49,8 @@ from keepstep.wire.transport.tls import TlsFiles
 _SUPERSEDED_STEPS = 2
 _KEPT_GENERATIONS = 2
 _LATE_HEARTBEAT_S = 3.0
+_KEPT_DEAD_SPARES = 16
+_START_EXIT_WAIT_S = 2.0
 _SERVER_LOG = "fork-server.log"
 
 log = logging.getLogger(__name__)
@@ -172,7 +174,7 @@ class NodeWorkers:
         *,
         node: str,
         token: str,
-        run_dir: Path,
+        logs: LogStorage,
         announcements: AnnouncedMembership,
         on_exit: Callable[[WorkerProcess, WorkerExited], None],
         tls: TlsFiles | None = None,
@@ -182,7 +184,8 @@ class NodeWorkers:
         self._cpus = cpus or {}
         self._node = node
         self._token = token
-        self._run_dir = run_dir
+        self._logs = logs
+        self._run_dir = logs.run_dir
         self._announcements = announcements
         self._on_exit = on_exit
         self._workers: dict[int, WorkerProcess] = {}
@@ -190,7 +193,9 @@ class NodeWorkers:
         self._preloader = Preloader()
         # By the CPUs of their slots, because OpenMP and BLAS libraries size and place their threads when they load.
         self._spare_forks: dict[frozenset[int], SpareForks] = defaultdict(SpareForks)
-        self._deferred: set[int] = set()  # workers that wait for a fork server
+        self._starting: dict[int, asyncio.Task[None]] = {}  # by worker, unless its start is cancelled
+        self._prestarting: dict[int, asyncio.Task[None]] = {}  # by slot
+        self._start_tasks: set[asyncio.Task[None]] = set()
         self._prestarted: dict[int, PrestartedProcess] = {}  # by slot
 
     def __iter__(self) -> Iterator[WorkerProcess]:
@@ -215,118 +220,114 @@ class NodeWorkers:
         worker = self._workers.get(number)
         return None if worker is None else worker.segment
 
-    def defer_start(
-        self,
-        action: StartWorker,
-        spec: JobSpec,
-        segment_dir: Path,
-        start: Callable[[WaitingChild | None], None],
-    ) -> None:
-        """Call `start` once no fork server has to be waited for, which may be now. It gets the worker's `child`."""
-        number = action.worker
+    def expect_start(self, number: int, task: asyncio.Task[None]) -> None:
+        """Register the task that will call `start` for a worker. The controller limits how long that may take."""
+        self._drop_dead_spares()
+        self._starting[number] = task
+        task.add_done_callback(lambda _: self._starting.pop(number, None))
+        self._track(task)
 
-        def start_unless_cancelled(child: WaitingChild | None) -> None:
-            if number in self._deferred:
-                self._deferred.remove(number)
-                start(child)
+    def _track(self, task: asyncio.Task[None]) -> None:
+        self._start_tasks.add(task)
+        task.add_done_callback(self._start_tasks.discard)
 
-        self._deferred.add(number)
-        if spec.preload and spec.launch != "program":
-            self._preloader.load(spec.preload, partial(forkserver_environment, spec, segment_dir))
-            self._preloader.when_loaded(partial(start_unless_cancelled, None))
-        elif action.bootstrap == "spare" and action.slot not in self._prestarted:
-            self._fork_spare(spec, action.slot, segment_dir, start_unless_cancelled)
-        else:
-            start_unless_cancelled(None)
+    def is_starting(self, number: int) -> bool:
+        return number in self._starting
 
-    def start_later(self, number: int, delay_s: float, start: Callable[[], None]) -> None:
-        """Call `start` after a delay, unless the worker's start is cancelled. The controller limits the wait."""
-
-        def start_unless_cancelled() -> None:
-            if self.cancel_start(number):
-                start()
-
-        self._deferred.add(number)
-        asyncio.get_running_loop().call_later(delay_s, start_unless_cancelled)
+    async def wait_for_start(self, number: int) -> None:
+        """Wait until a worker is known. Its process may connect before the thread that starts it has returned."""
+        if number in self._starting:
+            await asyncio.wait([self._starting[number]])
 
     def cancel_start(self, number: int) -> bool:
-        """Cancel a worker's deferred start, and return whether there was one."""
-        was_deferred = number in self._deferred
-        self._deferred.discard(number)
-        return was_deferred
+        """Cancel a worker's start, and return whether there was one.
 
-    def _fork_spare(
-        self, spec: JobSpec, slot: int, segment_dir: Path, use: Callable[[WaitingChild | None], None]
-    ) -> None:
-        """Call `use`, now or later, with the process for a spare on `slot`, or with None if it must start normally."""
-        cpus = self._cpus.get(slot, frozenset())
+        Its task goes on, because a thread may be using its descriptors. It kills a process that still starts.
+        """
+        return self._starting.pop(number, None) is not None
 
-        def start_server() -> ForkServer:
-            environment = spare_server_environment(spec, slot, segment_dir)
-            path = self._run_dir / "logs" / _SERVER_LOG
-            path.parent.mkdir(parents=True, exist_ok=True)
-            with path.open("ab") as output, bound_to(cpus):
-                return ForkServer(
+    @contextlib.asynccontextmanager
+    async def _spare_child(
+        self, spec: JobSpec, placement: WorkerPlacement
+    ) -> AsyncIterator[WaitingChild | None]:
+        """Provide a forked process, or None for a normal start. One that gets no order is ended."""
+        cpus = self._cpus.get(placement.slot, frozenset())
+
+        async def start_server() -> ForkServer:
+            environment = spare_server_environment(spec, placement.slot, placement.segment.parent)
+            async with self._logs.opened(self._run_dir / "logs" / _SERVER_LOG) as (output,):
+                return await ForkServer.start(
                     spare_server_program(),
                     command_line(spec),
                     environment,
                     directory=spec.working_dir or None,
-                    output=output.fileno(),
+                    output=output,
+                    cpus=cpus,
                 )
 
-        if spec.launch == "program":
-            use(None)
-        else:
-            self._spare_forks[cpus].request(start_server, use)
+        may_fork = placement.bootstrap == "spare" and spec.launch != "program" and not spec.preload
+        child = await self._spare_forks[cpus].child(start_server) if may_fork else None
+        try:
+            yield child
+        finally:
+            if child is not None:
+                child.discard()
 
-    def start(
-        self,
-        number: int,
-        slot: int,
-        spec: JobSpec,
-        segment_dir: Path,
-        socket: Path,
-        *,
-        rank: int | None = None,
-        master_addr: str = "",
-        restart_count: int = 0,
-        bootstrap: str = "",
-        child: WaitingChild | None = None,
-    ) -> WorkerProcess:
-        """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
+    async def start(
+        self, action: StartWorker, spec: JobSpec, segment_dir: Path, socket: Path
+    ) -> WorkerProcess | None:
+        """Start a worker after `expect_start`, and return None if that is cancelled.
+
+        Raises:
+            UsageError: If the command cannot be run.
+            OSError: For other failures.
+        """
+        number = action.worker
         if number in self._workers:
             raise UsageError(f"worker {number} was already started: worker IDs are never reused")
         segment_path, stacks = _files(segment_dir, number)
-        segment = WorkerSegment.create(str(segment_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
         placement = WorkerPlacement(
             worker=number,
             node=self._node,
-            slot=slot,
+            slot=action.slot,
             socket=socket,
             segment=segment_path,
             stacks=stacks,
             run_dir=self._run_dir,
-            rank=rank,
-            master_addr=master_addr,
-            restart_count=restart_count,
-            bootstrap=bootstrap,
+            rank=action.rank,
+            master_addr=action.master_addr,
+            restart_count=action.restart_count,
+            bootstrap=action.bootstrap,
         )
-        try:
-            process = self._spawn(spec, placement, child)
-        except BaseException:
-            segment.close()
-            segment_path.unlink(missing_ok=True)
-            raise
+        if spec.preload and spec.launch != "program":
+            await self._preloader.load(spec.preload, partial(forkserver_environment, spec, segment_dir))
+        async with contextlib.AsyncExitStack() as stack:
+            child = None
+            if action.slot not in self._prestarted:
+                child = await stack.enter_async_context(self._spare_child(spec, placement))
+            if not self.is_starting(number):
+                return None
+            segment = WorkerSegment.create(
+                str(segment_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES
+            )
+            on_failure = stack.enter_context(contextlib.ExitStack())
+            on_failure.callback(segment_path.unlink, missing_ok=True)
+            on_failure.callback(segment.close)
+            process = await self._spawn(spec, placement, child)
+            if self._starting.pop(number, None) is None:
+                await process.end()
+                return None
+            on_failure.pop_all()
         worker = WorkerProcess(
             number=number,
-            slot=slot,
+            slot=action.slot,
             segment=segment,
             stacks=stacks,
             process=process,
             placement=placement,
             world_size=spec.world_size,
         )
-        self._workers[number] = worker
+        self._workers = dict(sorted({**self._workers, number: worker}.items()))  # starts end in any order
         return worker
 
     def prestart_successor(self, number: int, spec: JobSpec, memory_bytes: int) -> None:
@@ -339,21 +340,27 @@ class NodeWorkers:
             return
         spec = replace(spec, world_size=worker.world_size)
         placement = replace(worker.placement, rank=None, bootstrap="spare")
-        self._fork_spare(
-            spec, worker.slot, placement.segment.parent, partial(self._prestart, spec, placement)
-        )
+        self._prestarting[worker.slot] = asyncio.create_task(self._prestart(worker, spec, placement))
+        self._track(self._prestarting[worker.slot])
 
-    def _prestart(self, spec: JobSpec, placement: WorkerPlacement, child: WaitingChild | None) -> None:
-        number = placement.worker
-        worker = self._workers.get(number)
-        if worker is None or not worker.alive or worker.slot in self._prestarted:
-            return
-        start = partial(self._start_process, spec, placement, child)
-        environment = worker_environment(spec, placement, self._token, tls=self._tls)
+    async def _prestart(self, worker: WorkerProcess, spec: JobSpec, placement: WorkerPlacement) -> None:
+        def is_wanted() -> bool:
+            return worker.alive and self._prestarting.get(worker.slot) is asyncio.current_task()
+
+        prestarted = PrestartedProcess(self._logs, worker.number)
         try:
-            self._prestarted[worker.slot] = PrestartedProcess(start, environment, self._run_dir, number)
+            async with self._spare_child(spec, placement) as child:
+                if not is_wanted():
+                    return
+                environment = worker_environment(spec, placement, self._token, tls=self._tls)
+                await prestarted.start(partial(self._start_process, spec, placement, child), environment)
         except (OSError, UsageError) as error:
-            warn_of_cold_start(number, f"cannot prestart a process: {error}")
+            warn_of_cold_start(worker.number, f"cannot prestart a process: {error}")
+            return
+        if is_wanted():
+            self._prestarted[worker.slot] = prestarted
+        else:
+            await prestarted.end()
 
     def adopt(self, saved: Iterable[SavedWorker], segment_dir: Path) -> None:
         """Adopt a previous agent's workers. Dead ones are included for the state in their segments."""
@@ -413,7 +420,7 @@ class NodeWorkers:
         running = [worker.number for worker in self._workers.values() if worker.alive or worker not in known]
         since = self._announcements.fresh_since
         return {
-            "workers": (*running, *self._deferred),
+            "workers": (*running, *self._starting),
             "pids": {w.number: w.python_pid for w in self._workers.values() if w.alive and w.python_pid},
             "exited": {w.number: w.status for w in dead if w.status is not None},
             "finished": tuple(
@@ -443,12 +450,27 @@ class NodeWorkers:
                 and worker.died_in + _KEPT_GENERATIONS < newest
                 and self._superseded(worker)
             ):
-                del self._workers[worker.number]
-                self._announcements.forget(worker.number)
-                worker.segment.close()
-                for path in worker.files:
-                    with contextlib.suppress(OSError):
-                        path.unlink()
+                self._drop(worker)
+
+    def _drop_dead_spares(self) -> None:
+        """Spares may keep failing for weeks without a new generation."""
+        dead = [
+            worker
+            for worker in self._workers.values()
+            if not worker.alive
+            and self.is_spare(worker)
+            and not self._announcements.has_been_member(worker.number)
+        ]
+        for worker in dead[:-_KEPT_DEAD_SPARES]:
+            self._drop(worker)
+
+    def _drop(self, worker: WorkerProcess) -> None:
+        del self._workers[worker.number]
+        self._announcements.forget(worker.number)
+        worker.segment.close()
+        for path in worker.files:
+            with contextlib.suppress(OSError):
+                path.unlink()
 
     def kill_all(self) -> None:
         """Send SIGKILL to all workers."""
@@ -472,24 +494,29 @@ class NodeWorkers:
 
     async def end_all(self, grace_s: float = 0.0) -> None:
         """Stop all workers and wait for them, allowing `grace_s` seconds after SIGTERM."""
-        for forks in self._spare_forks.values():
-            forks.cancel()
+        self._cancel_starts()
         idle = [prestarted.end() for prestarted in self._prestarted.values()]
         await asyncio.gather(*idle, *(worker.process.end(grace_s) for worker in self.living()))
+        if self._start_tasks:
+            await asyncio.wait(self._start_tasks, timeout=_START_EXIT_WAIT_S)
+
+    def _cancel_starts(self) -> None:
+        self._starting.clear()
+        self._prestarting.clear()
+        self._preloader.cancel()
+        for forks in self._spare_forks.values():
+            forks.cancel()
 
     def release(self) -> None:
-        """Stop monitoring all workers and leave them running."""
+        """Stop monitoring all workers and leave them running. Then call `close`."""
         for worker in self._workers.values():
             worker.process.release()
         for prestarted in self._prestarted.values():
             prestarted.discard()
-        for forks in self._spare_forks.values():
-            forks.cancel()
-        self.close()
+        self._cancel_starts()
 
     def close(self) -> None:
-        """Unmap all segments. The files are removed with their directory."""
-        self._deferred.clear()
+        """Stop the fork servers, which may block, and unmap all segments."""
         self._preloader.close()
         for forks in self._spare_forks.values():
             forks.close()
@@ -497,28 +524,27 @@ class NodeWorkers:
             worker.segment.close()
         self._workers.clear()
 
-    def _spawn(self, spec: JobSpec, placement: WorkerPlacement, child: WaitingChild | None) -> Process:
+    async def _spawn(self, spec: JobSpec, placement: WorkerPlacement, child: WaitingChild | None) -> Process:
         environment = worker_environment(spec, placement, self._token, tls=self._tls)
         on_exit = partial(self._ended, placement.worker)
         prestarted = self._prestarted.pop(placement.slot, None)
-        if prestarted is not None and (process := prestarted.assign(placement.worker, environment, on_exit)):
+        if prestarted is not None and (
+            process := await prestarted.assign(placement.worker, environment, on_exit)
+        ):
             return process
-        stdout, stderr = open_logs(self._run_dir, placement.worker)
         try:
-            process = self._start_process(
-                spec, placement, child, environment, stdout=stdout, stderr=stderr, on_exit=on_exit
-            )
+            async with self._logs.opened(*log_paths(self._run_dir, placement.worker)) as (stdout, stderr):
+                process = await self._start_process(
+                    spec, placement, child, environment, stdout=stdout, stderr=stderr, on_exit=on_exit
+                )
             limits.restore_for_child(process.pid)
             return process
         except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
             raise UsageError(
                 f"cannot run {command_line(spec)[0]!r}: {error.strerror} ({error.filename})"
             ) from None
-        finally:
-            os.close(stdout)
-            os.close(stderr)
 
-    def _start_process(
+    async def _start_process(
         self,
         spec: JobSpec,
         placement: WorkerPlacement,
@@ -533,20 +559,23 @@ class NodeWorkers:
         if child is not None:
             try:
                 # It has its CPUs from its server.
-                return Process.fork(child, command, environment, fallback=starter, **options)
+                return await Process.fork(child, command, environment, fallback=starter, **options)
             except OSError as error:
                 log.warning("a spare imports torch itself, because its fork has failed: %s", error)
         options["cpus"] = self._cpus.get(placement.slot, ())
         if (server := self._preloader.server) is not None:
-            return Process.fork(server.channel.fork(), command, environment, **options)
+            child = await asyncio.to_thread(server.channel.fork)
+            return await Process.fork(child, command, environment, **options)
         if starter is not None:
             program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
-            if shutil.which(program) is None:
+            if await asyncio.to_thread(shutil.which, program) is None:
                 raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
-        return Process.start(starter or command, environment, **options)
+        return await Process.start(starter or command, environment, **options)
 
     def _ended(self, number: int) -> None:
-        worker = self._workers[number]
+        worker = self._workers.get(number)
+        if worker is None:  # its start was cancelled
+            return
         worker.died_in = self._announcements.generation or 0
         early_report = worker.dying
         self._on_exit(
@@ -563,13 +592,9 @@ class NodeWorkers:
             self._on_exit(worker, worker.dying)
 
     def _exit_event(self, worker: WorkerProcess, status: int | None) -> WorkerExited:
-        # Later, workers report their own errors, and no recovery should wait for this disk.
-        exits_early = (status or 0) > 0 and not self._announcements.generation
-        stderr = log_path(self._run_dir, worker.number, "stderr")
         return WorkerExited(
             worker=worker.number,
             status=status,
-            machine_error=machine_error_in(stderr) if exits_early else "",
             step=step_of(worker.segment) or 0,
             phase=phase_name(worker.segment),
             published=self.published(),

@@ -12,11 +12,12 @@ import contextlib
 import json
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import limits
-from keepstep.agent.workers.log_files import STREAMS, log_path, open_logs
+from keepstep.agent.workers.log_files import log_paths
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.process import Process
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.launch import IDENTITY_PIPE_VARIABLE
@@ -46,50 +47,53 @@ def _without_identity(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 class PrestartedProcess:
-    """The future successor of the worker `predecessor`. The constructor raises OSError.
+    """The future successor of the worker `predecessor`. Await `start` before any other call."""
 
-    Args:
-        start: Like `Process.start`, with the command, directory and CPUs of a spare on that slot.
-        environment: That of such a spare, with any worker ID.
-    """
-
-    def __init__(
-        self, start: Callable[..., Process], environment: Mapping[str, str], run_dir: Path, predecessor: int
-    ) -> None:
-        self._environment = _without_identity(environment)
-        self._run_dir, self._predecessor = run_dir, predecessor
+    def __init__(self, logs: LogStorage, predecessor: int) -> None:
+        self._logs = logs
+        self._log_paths = log_paths(logs.run_dir, predecessor, _LOG_PREFIX)
+        self._predecessor = predecessor
         self._on_exit: Callable[[], None] = self._exited_while_idle
+
+    async def start(self, start: Callable[..., Awaitable[Process]], environment: Mapping[str, str]) -> None:
+        """Start the process. Raises OSError.
+
+        Args:
+            start: Like `Process.start`, with the command, directory and CPUs of a spare on that slot.
+            environment: That of such a spare, with any worker ID.
+        """
+        self._environment = _without_identity(environment)
         # The sandbox and the cleanup only need the directory.
         segment = Path(environment["KEEPSTEP_PAGE"]).with_name("prestarted")
         with contextlib.ExitStack() as inherited, contextlib.ExitStack() as on_error:
             reader, writer = os.pipe()
             inherited.callback(os.close, reader)
             self._pipe = on_error.enter_context(open(writer, "wb", buffering=0))
-            stdout, stderr = open_logs(run_dir, predecessor, _LOG_PREFIX)
-            inherited.callback(os.close, stdout)
-            inherited.callback(os.close, stderr)
-            self._process = start(
-                self._environment | {"KEEPSTEP_PAGE": str(segment), IDENTITY_PIPE_VARIABLE: str(reader)},
-                stdout=stdout,
-                stderr=stderr,
-                on_exit=lambda: self._on_exit(),
-                pass_fds=[reader],
-            )
+            async with self._logs.opened(*self._log_paths) as (stdout, stderr):
+                self._process = await start(
+                    self._environment | {"KEEPSTEP_PAGE": str(segment), IDENTITY_PIPE_VARIABLE: str(reader)},
+                    stdout=stdout,
+                    stderr=stderr,
+                    on_exit=lambda: self._on_exit(),
+                    pass_fds=[reader],
+                )
             on_error.pop_all()
         limits.restore_for_child(self._process.pid)
         self._timer = asyncio.get_running_loop().call_later(MEMORY_CHECK_S, self._check_memory)
 
-    def assign(
+    async def assign(
         self, worker: int, environment: Mapping[str, str], on_exit: Callable[[], None]
     ) -> Process | None:
         """Make it `worker` and return it. If it has exited or has another environment, discard it and return None."""
         if not self._pipe.closed and _without_identity(environment) == self._environment:
             with contextlib.suppress(OSError):
-                for stream in STREAMS:
-                    self._log_path(stream).rename(log_path(self._run_dir, worker, stream))
-                self._pipe.write(json.dumps({name: environment[name] for name in _IDENTITY}).encode())
-                self._end_wait(on_exit)
-                return self._process
+                targets = log_paths(self._logs.run_dir, worker)
+                await self._logs.rename(dict(zip(self._log_paths, targets, strict=True)))
+                if not self._pipe.closed:
+                    identity = {name: environment[name] for name in _IDENTITY}
+                    self._pipe.write(json.dumps(identity).encode() + b"\n")
+                    self._end_wait(on_exit)
+                    return self._process
         self.discard()
         return None
 
@@ -99,9 +103,7 @@ class PrestartedProcess:
             return
         self._process.kill()
         self._end_wait()
-        for stream in STREAMS:
-            with contextlib.suppress(OSError):
-                self._log_path(stream).unlink()
+        self._logs.thread.run(self._remove_logs)
 
     async def end(self) -> None:
         """Discard the process, and wait for its exit."""
@@ -113,15 +115,15 @@ class PrestartedProcess:
         self._timer.cancel()
         self._pipe.close()
 
-    def _log_path(self, stream: str) -> Path:
-        return log_path(self._run_dir, self._predecessor, stream, _LOG_PREFIX)
+    def _remove_logs(self) -> None:
+        for path in self._log_paths:
+            with contextlib.suppress(OSError):
+                path.unlink()
 
     def _exited_while_idle(self) -> None:
         self._end_wait()
         fate = describe_status(self._process.status, False)
-        warn_of_cold_start(
-            self._predecessor, f"its prestarted process {fate} (see {self._log_path('stderr')})"
-        )
+        warn_of_cold_start(self._predecessor, f"its prestarted process {fate} (see {self._log_paths[-1]})")
 
     def _check_memory(self) -> None:
         if has_room_for(0):

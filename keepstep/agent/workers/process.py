@@ -12,11 +12,12 @@ import os
 import resource
 import signal
 import subprocess
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from keepstep import clock
 from keepstep.agent.workers import pidfd, procfs
 from keepstep.wire.forking import MAX_DESCRIPTORS, ForkChannel, ForkOrder, WaitingChild
+from keepstep.wire.subprocesses import popen
 
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
@@ -29,8 +30,8 @@ def group_members(leader: int) -> list[int]:
     """Return the running processes of a group, excluding its leader."""
     return [
         pid
-        for pid in procfs.pids()
-        if pid != leader and (found := procfs.stat(pid)) and found.group == leader and found.state not in "ZX"
+        for pid in procfs.pids_in({leader}, os.getpgid)
+        if pid != leader and (found := procfs.stat(pid)) and found.state not in "ZX"
     ]
 
 
@@ -76,7 +77,7 @@ class Process:
         self._timer: asyncio.TimerHandle | None = None
 
     @classmethod
-    def start(
+    async def start(
         cls,
         command: Sequence[str],
         environment: Mapping[str, str],
@@ -95,17 +96,17 @@ class Process:
         With `kill_group_on_exit`, the rest of its group is killed at that point. Otherwise the caller must do
         so. Without `stdin`, its input is empty.
         """
-        with bound_to(cpus):
-            child = subprocess.Popen(
-                command,
-                env=environment,
-                cwd=directory,
-                stdin=subprocess.DEVNULL if stdin is None else stdin,
-                stdout=stdout,
-                stderr=stderr,
-                pass_fds=pass_fds,
-                start_new_session=True,  # detach from the terminal and the launcher's Ctrl-C
-            )
+        child = await popen(
+            command,
+            cpus=cpus,
+            env=environment,
+            cwd=directory,
+            stdin=subprocess.DEVNULL if stdin is None else stdin,
+            stdout=stdout,
+            stderr=stderr,
+            pass_fds=pass_fds,
+            start_new_session=True,  # detach from the terminal and the launcher's Ctrl-C
+        )
         found = procfs.stat(child.pid)
         started = 0 if found is None else found.started
         process = cls(child.pid, started, on_exit, child, kill_group_on_exit)
@@ -113,7 +114,7 @@ class Process:
         return process
 
     @classmethod
-    def fork(
+    async def fork(
         cls,
         child: WaitingChild,
         command: Sequence[str],
@@ -145,7 +146,10 @@ class Process:
         descriptors = {1: stdout, 2: stderr} | {number: number for number in pass_fds}
         if stdin is not None:
             descriptors[0] = stdin
-        child.run(order, descriptors)
+        if fallback is None:  # it waits until the child has changed its directory
+            await asyncio.to_thread(child.run, order, descriptors)
+        else:
+            child.run(order, descriptors)
         found = procfs.stat(child.pid)
         process = cls(child.pid, 0 if found is None else found.started, on_exit, forked_by=child.channel)
         process._watch()
@@ -304,20 +308,6 @@ class Process:
         self.release()
         self._ended.set()
         self._on_exit()
-
-
-@contextlib.contextmanager
-def bound_to(cpus: Collection[int]) -> Iterator[None]:
-    """Bind the calling thread for the block, so that a child is bound from its first instruction."""
-    if not cpus:
-        yield
-        return
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cpus)
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, before)
 
 
 def _is_leader(pid: int, started: int) -> bool:

@@ -1,8 +1,13 @@
-"""Readers for /proc that return None or an empty result instead of raising if the process is gone."""
+"""Readers for /proc that return None or an empty result instead of raising if the process is gone.
+
+Read `cmdline` and `environ` only in a thread: they wait for a process that is paging from a file server.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 _PF_EXITING = 0x4
@@ -104,6 +109,19 @@ def environment(pid: int) -> dict[str, str]:
 def pids() -> list[int]:
     """Return the PIDs of all processes."""
     return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+
+
+def pids_in(leaders: Container[int], leader_of: Callable[[int], int]) -> list[int]:
+    """Return the members of sessions (with `os.getsid`) or groups (`os.getpgid`).
+
+    It reads no other process's `stat`, which waits while that one closes a file on a dead server in execve(2).
+    """
+    members = []
+    for pid in pids():
+        with contextlib.suppress(OSError):
+            if leader_of(pid) in leaders:
+                members.append(pid)
+    return members
 
 
 def catches(pid: int, signal_number: int) -> bool:

@@ -54,6 +54,9 @@ class WorkerConnection:
 class Service(Protocol):
     """Admits worker connections and handles their messages."""
 
+    async def wait_for_start(self, worker: int) -> None:
+        """Return once a worker that is being started is known."""
+
     def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
 
@@ -156,6 +159,7 @@ class WorkerSocket:
         if not isinstance(hello, Hello):
             raise WireError("the first message was not a Hello")
         pid = peer_credentials(writer.get_extra_info("socket")).pid
+        await self._service.wait_for_start(hello.worker)
         reason = self._rejection_reason(hello, pid)
         if reason is None:
             return hello, pid

@@ -20,6 +20,7 @@ from typing import IO
 from keepstep.core.network.summary import DOCUMENTS, Summary
 from keepstep.errors import KeepstepError, WireError
 from keepstep.monitor.network.documents import decode_summary, to_json
+from keepstep.wire.subprocesses import HelperProcess
 from keepstep.wire.transport.framing import read_frame, write_frame
 
 RESPONSE_TIMEOUT_S = 120.0
@@ -88,7 +89,7 @@ async def start_analysis(options: Mapping[str, object]) -> AsyncIterator[Analysi
     """Run an analysis process with the arguments of `analysis.serve`. Raises OSError."""
     ours, theirs = socket.socketpair()
     with ours, theirs, tempfile.TemporaryFile() as stderr:
-        process = await asyncio.create_subprocess_exec(
+        process = await HelperProcess.start(
             *(sys.executable, "-P", "-m", "keepstep.monitor.network.analysis", json.dumps(options)),
             stdin=theirs.fileno(),
             stdout=stderr,
@@ -108,7 +109,7 @@ async def start_analysis(options: Mapping[str, object]) -> AsyncIterator[Analysi
             await _reap(process)
 
 
-async def _reap(process: asyncio.subprocess.Process) -> None:
+async def _reap(process: HelperProcess) -> None:
     """Give the process time to save its documents, which it does when the socket closes."""
     try:
         with contextlib.suppress(TimeoutError):

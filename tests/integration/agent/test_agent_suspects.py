@@ -246,6 +246,7 @@ while (m := c.receive()):
             await n.announce(1, 5, 4)
             for worker in (4, 5):
                 await n.event(WorkerExited, worker=worker)
+            await n.until(lambda: n.agent._logs.thread.is_idle, "the last lines")
             by_worker = {w: [line.text for line in n.lines if line.worker == w] for w in (4, 5)}
             assert by_worker[5] == [
                 "[rank 0 | worker 5 | gen 0] before the rank",

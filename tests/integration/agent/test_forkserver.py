@@ -78,7 +78,7 @@ def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., 
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[ForkServer]:
-    server = ForkServer.preloading("json", dict(os.environ))
+    server = await ForkServer.preloading("json", dict(os.environ))
     try:
         await server.ready()
         yield server
@@ -89,9 +89,9 @@ async def serving() -> AsyncIterator[ForkServer]:
 class Started:
     """Runs `python -u look.py ...`, forked from `server` or started normally."""
 
-    def __init__(
+    async def start(
         self, folder: Path, *words: str, server: ForkServer | None, way: str = "look.py", text: str = DESCRIBE
-    ) -> None:
+    ) -> Started:
         (folder / "look.py").write_text(text)
         self._log = folder / "log.txt"
         self._log.unlink(missing_ok=True)
@@ -107,9 +107,10 @@ class Started:
             command = [sys.executable, "-u", *way.split(), *words]
             environment = {"PATH": os.environ["PATH"], "KEEPSTEP_PAGE": "/here", "ONE": "1"}
             if server is None:
-                self.process = Process.start(command, environment, **how)  # type: ignore[arg-type]
+                self.process = await Process.start(command, environment, **how)  # type: ignore[arg-type]
             else:
-                self.process = Process.fork(server.channel.fork(), command, environment, **how)  # type: ignore[arg-type]
+                self.process = await Process.fork(server.channel.fork(), command, environment, **how)  # type: ignore[arg-type]
+        return self
 
     async def seen(self) -> dict[str, object]:
         """Wait for the exit and return the process's self-description and status."""
@@ -131,8 +132,8 @@ class Started:
 @async_test
 async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, word: str) -> None:
     async with serving() as server:
-        forked = await Started(tmp_path, word, server=server, way=way).seen()
-    assert forked == await Started(tmp_path, word, server=None, way=way).seen()
+        forked = await (await Started().start(tmp_path, word, server=server, way=way)).seen()
+    assert forked == await (await Started().start(tmp_path, word, server=None, way=way)).seen()
     assert forked["status"] == (1 if word == "raise" else 3)
 
 
@@ -140,8 +141,8 @@ async def test_forked_worker_matches_a_started_one(tmp_path: Path, way: str, wor
 @async_test
 async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word: str) -> None:
     async with serving() as server:
-        forked = await Started(tmp_path, word, server=server, text=END).left()
-    started = await Started(tmp_path, word, server=None, text=END).left()
+        forked = await (await Started().start(tmp_path, word, server=server, text=END)).left()
+    started = await (await Started().start(tmp_path, word, server=None, text=END)).left()
     assert forked == started
     assert forked["log"] == "never closed"
     assert sorted(str(forked["out"]).splitlines()) == [
@@ -155,7 +156,7 @@ async def test_forked_worker_shuts_down_like_a_started_one(tmp_path: Path, word:
 @async_test
 async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp_path: Path) -> None:
     async with serving() as server:
-        started = Started(tmp_path, "wait", server=server)
+        started = await Started().start(tmp_path, "wait", server=server)
         seen = psutil.Process(started.process.pid)
         assert seen.cmdline() == [sys.executable, "-u", "look.py", "wait"]
         assert seen.environ()["KEEPSTEP_PAGE"] == "/here"
@@ -168,14 +169,16 @@ async def test_forked_worker_exposes_its_command_environment_and_exit_signal(tmp
 async def test_forked_workers_have_seeds_of_their_own(tmp_path: Path) -> None:
     text = "import pathlib, torch; pathlib.Path('log.txt').write_text(str(torch.rand(4)))"
     async with serving() as server:
-        first, second = [await Started(tmp_path, server=server, text=text).left() for _ in range(2)]
+        first, second = [
+            await (await Started().start(tmp_path, server=server, text=text)).left() for _ in range(2)
+        ]
     assert first["log"] != second["log"]
 
 
 @async_test
 async def test_workers_outlive_their_server(tmp_path: Path) -> None:
     async with serving() as server:
-        started = Started(tmp_path, "wait", server=server)
+        started = await Started().start(tmp_path, "wait", server=server)
     assert psutil.pid_exists(started.process.pid) and started.process.alive
     started.process.kill()
     await asyncio.wait_for(started.ended.wait(), 60)
@@ -183,18 +186,18 @@ async def test_workers_outlive_their_server(tmp_path: Path) -> None:
 
 @async_test
 async def test_preload_runs_once_and_defers_worker_starts() -> None:
-    forks, created, loaded = Preloader(), [], asyncio.Event()
+    forks = Preloader()
+    created = []
 
     def environment() -> dict[str, str]:
         created.append(1)
         return dict(os.environ)
 
     try:
-        for _ in range(3):
-            forks.load("json", environment)
-        forks.when_loaded(loaded.set)
-        assert not loaded.is_set()
-        await asyncio.wait_for(loaded.wait(), 60)
+        loading = asyncio.gather(*(forks.load("json", environment) for _ in range(3)))
+        await asyncio.sleep(0)
+        assert not loading.done()
+        await asyncio.wait_for(loading, 60)
         assert len(created) == 1
     finally:
         forks.close()
@@ -206,12 +209,11 @@ async def test_missing_directory_or_module_is_reported(tmp_path: Path) -> None:
         order = ForkOrder(command=["python", "-u", "x.py"], environment={}, directory=str(tmp_path / "none"))
         with pytest.raises(OSError, match="No such file"):
             server.channel.fork().run(order, {1: 1, 2: 2})
-    broken, loaded = Preloader(), asyncio.Event()
-    broken.load("json,no_such_module", lambda: dict(os.environ))
-    broken.when_loaded(loaded.set)
-    await asyncio.wait_for(loaded.wait(), 60)
+    broken = Preloader()
     with pytest.raises(UsageError, match="--preload: cannot import no_such_module"):
-        _ = broken.server
+        await broken.load("json,no_such_module", lambda: dict(os.environ))
+    await broken.load("json", lambda: dict(os.environ))  # as when the modules' storage has returned
+    assert broken.server is not None
     broken.close()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import json
 import os
@@ -15,6 +16,7 @@ import pytest
 
 from keepstep.agent.workers import forkserver
 from keepstep.agent.workers.log_files import log_path
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.core.actions import StartWorker
@@ -57,7 +59,7 @@ class SpareNode:
         self.workers = NodeWorkers(
             node="node",
             token="token",
-            run_dir=folder,
+            logs=LogStorage(folder),
             announcements=AnnouncedMembership(),
             on_exit=lambda *_: None,
         )
@@ -67,17 +69,11 @@ class SpareNode:
         self._count += 1
         number, segments = self._count, self.folder / "segments"
         segments.mkdir(exist_ok=True)
-
-        def start(child):
-            self.workers.start(
-                number, 0, self.spec, segments, segments / "socket", bootstrap="spare", child=child
-            )
-
-        if may_fork:
-            action = StartWorker(worker=number, node="node", slot=0, reason="a test", bootstrap="spare")
-            self.workers.defer_start(action, self.spec, segments, start)
-        else:
-            start(None)
+        if not may_fork:
+            self.workers._spare_forks[frozenset()].cancel()
+        action = StartWorker(worker=number, node="node", slot=0, reason="a test", bootstrap="spare")
+        starting = self.workers.start(action, self.spec, segments, segments / "socket")
+        self.workers.expect_start(number, asyncio.create_task(starting))
         return number
 
     async def started(self, number: int):
@@ -169,6 +165,7 @@ async def test_spare_starts_if_its_server_fails_during_the_imports(
         cancelled, wanted = node.request(), node.request()
         assert node.workers.cancel_start(cancelled) and not node.workers.cancel_start(cancelled)
         assert node.workers.hello_fields(())["workers"] == (wanted,)
+        await wait_until_async(lambda: node.workers._spare_forks[frozenset()]._server, WAIT_S, "the server")
         node.server().send_signal(number)
         await node.log_of_normal_start(wanted)
         assert warning in caplog.text and node.workers.get(cancelled) is None

@@ -32,7 +32,7 @@ def test_adopted_controller_stops_with_its_node(tmp_path: Path, folder: str, end
                 host = ControllerHost(
                     Credentials(token="a-token-of-the-tests-only", tls=None), lambda *_: None
                 )
-                host.adopt(tmp_path, "n")
+                await host.adopt(tmp_path, "n")
                 await host.end(over=False)
 
             asyncio.run(scenario())

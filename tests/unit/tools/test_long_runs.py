@@ -14,6 +14,7 @@ from keepstep.agent.diagnostics.worker_dump import WorkerDiagnostics
 from keepstep.agent.logs import index
 from keepstep.agent.logs.reader import Query, read_batch
 from keepstep.agent.workers.log_files import log_path
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.client.job import status_of
 from keepstep.client.ledgers import read_all
 from keepstep.core import retention
@@ -141,7 +142,7 @@ def long_log(tmp_path, monkeypatch):
         monkeypatch.setattr(retention, name, 64 << 10)
     monkeypatch.setattr(retention, "MAX_LOG_INDEX_BYTES", 1000)
     (tmp_path / "logs").mkdir()
-    indexer = index.LogIndexer("node", tmp_path, lambda: [(0, 0)])
+    indexer = index.LogIndexer("node", LogStorage(tmp_path), lambda: [(0, 0)])
     with log_path(tmp_path, 0, "stdout").open("ab", buffering=0) as file:
         for number in range(200):
             file.write(f"{number:4999}\n".encode())

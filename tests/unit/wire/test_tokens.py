@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -71,7 +71,7 @@ def peer_reply(token: str, _: Path) -> bool:
 
 def worker_socket(token: str, directory: Path) -> bool:
     async def connect() -> bool:
-        service = Mock()
+        service = Mock(wait_for_start=AsyncMock())
         service.rejection_reason.return_value = None
         service.connected.side_effect = lambda link: link.close()
         server = WorkerSocket(directory / "sock", TOKEN, service, GenerationStore())
@@ -97,7 +97,7 @@ def _fetch_history(directory: Path, *, reader_token: str, signer_token: str) -> 
 
     async def fetch() -> bool:
         reply = Fetched(request=0, data=histories(signer_token).signed(0, History(1).encode()))
-        service = Mock(fetch=lambda request, answer: answer(reply))
+        service = Mock(wait_for_start=AsyncMock(), fetch=lambda request, answer: answer(reply))
         server = WorkerSocket(directory / "sock", TOKEN, service, GenerationStore())
         await server.open()
         history = await asyncio.to_thread(histories(reader_token).fetch, 0)

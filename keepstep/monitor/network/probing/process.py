@@ -18,6 +18,7 @@ from keepstep.monitor.network.encoding import MAX_MESSAGE_BYTES
 from keepstep.monitor.network.messages import ProbedNetwork
 from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.packets import derive_key
+from keepstep.wire.subprocesses import HelperProcess
 
 ANSWER_DEADLINE_S = 15.0
 EXIT_DEADLINE_S = 2.0
@@ -59,7 +60,7 @@ class ProberProcess:
         self._settings = {"host": host, "first_port": first_port, "key": derive_key(token).hex()}
         self._find_networks = (lambda: {networks: ProbedNetwork()}) if isinstance(networks, str) else networks
         self._host, self._log_line, self._command = host, log_line, command or _COMMAND
-        self._child: asyncio.subprocess.Process | None = None
+        self._child: HelperProcess | None = None
         self._exchange: asyncio.Task[bytes] | None = None
         self._started_s = self._retry_s = 0.0
         self._backoff_s = FIRST_BACKOFF_S
@@ -136,9 +137,9 @@ class ProberProcess:
             return FrameKind.FAILED, b"its output is not a report"
         return kind, await self._child.stdout.readexactly(length)
 
-    async def _start(self) -> asyncio.subprocess.Process:
+    async def _start(self) -> HelperProcess:
         paths = [str(Path(keepstep.__file__).parent.parent), os.environ.get("PYTHONPATH")]
-        return await asyncio.create_subprocess_exec(
+        return await HelperProcess.start(
             *self._command,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))},
             stdin=asyncio.subprocess.PIPE,
@@ -160,7 +161,6 @@ class ProberProcess:
             return
         assert child.stdin is not None
         child.stdin.close()
-        # Killing a child that is exiting anyway makes asyncio log a warning about an unknown process.
         for _ in range(2):
             try:
                 await asyncio.wait_for(child.communicate(), EXIT_DEADLINE_S)

@@ -67,7 +67,8 @@ def _await_identity(while_idle: Callable[[], None] = lambda: None) -> Identity:
             )
             while not _is_readable(pipe.fileno(), IDLE_POLL_MS):
                 while_idle()
-            if not (data := pipe.read()):
+            # A child of the agent that waits for storage before it executes its program keeps the pipe open.
+            if not (data := pipe.readline()):
                 os._exit(EXIT_ORPHANED)
         assigned_variables.update(json.loads(data))
         os.environ.update(assigned_variables)

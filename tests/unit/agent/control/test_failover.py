@@ -64,9 +64,12 @@ class Follower(RaftFollower):
         assert isinstance(found, AppendEntriesReply)
         return found
 
-    def votes(self, *, term: int = 2, seat: str = "b") -> bool:
+    def votes(self, **ballot: Any) -> bool:
+        return asyncio.run(self.grants(**ballot))
+
+    async def grants(self, *, term: int = 2, seat: str = "b") -> bool:
         ballot = RequestVote(ledger="l", seat=seat, term=term, kept_term=1, length=9, trial=False)
-        answer = self.answer(ballot)
+        answer = await self.answer(ballot)
         assert isinstance(answer, RequestVoteReply)
         return answer.given
 
@@ -189,7 +192,7 @@ def test_candidate_that_votes_for_another_node_is_not_elected(tmp_path: Path) ->
     follower.away = 60.0
 
     async def granted(peer: str, ballot: RequestVote) -> bool:
-        assert follower.votes(term=ballot.term + 1)
+        assert await follower.grants(term=ballot.term + 1)
         return True
 
     follower._request_vote = granted  # type: ignore[method-assign]

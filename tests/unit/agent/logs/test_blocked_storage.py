@@ -13,6 +13,7 @@ from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import read_roles
 from keepstep.agent.workers.log_files import log_path
+from keepstep.agent.workers.log_storage import LogStorage
 
 
 @pytest.mark.slow
@@ -29,16 +30,19 @@ def test_console_and_index_catch_up_after_blocked_calls(tmp_path, monkeypatch):
         return stat(path, **options)
 
     async def run_agent():
-        router = ConsoleRouter(Mock(console=lines.append), Mock())
-        console = router.open(Mock(tee="0", redirects="0"), tmp_path)
-        indexer = LogIndexer("node", tmp_path, lambda: [(0, 0)])
-        tasks = [asyncio.create_task(part.run()) for part in (console, indexer)]
+        logs = LogStorage(tmp_path)
+        logs.thread.start()
+        router = ConsoleRouter(Mock(console=lines.append), Mock(), logs.thread)
+        router.open(Mock(tee="0", redirects="0"), tmp_path)
+        indexer = LogIndexer("node", logs, lambda: [(0, 0)])
         router.follow(Mock(number=0, slot=0, waits_for_input=lambda: False), rank=0)
-        await asyncio.sleep(0.3)
+        indexer.poll()
+        await logs.thread.catch_up()
         router.ended(0, failed=False)
         indexer.ended(0, "exit code 0")
-        assert not lines and not any(task.done() for task in tasks)
+        assert not lines and not logs.thread.is_idle
         storage.set()
+        assert await logs.thread.finish(20)
 
     monkeypatch.setattr(os, "stat", blocked_stat)
     asyncio.run(run_agent())

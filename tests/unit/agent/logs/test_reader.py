@@ -13,6 +13,7 @@ from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import LogLine, Query, read_batch
 from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.core.types import Generation
 from tests.support.disks import tiny_disk
 
@@ -24,7 +25,7 @@ class Scenario:
         self.run_dir = run_dir
         (run_dir / "logs").mkdir(parents=True)
         self.living: dict[int, int] = {}
-        self.times = LogIndexer("node-a", run_dir, lambda: list(self.living.items()))
+        self.times = LogIndexer("node-a", LogStorage(run_dir), lambda: list(self.living.items()))
         self.now_ns = 1_800_000_000_000_000_000
         monkeypatch.setattr(time, "time_ns", lambda: self.now_ns)
 
@@ -160,7 +161,7 @@ def test_log_without_index_files_is_readable(tmp_path: Path) -> None:
 
 
 def test_restarted_agent_continues_the_index(scenario: Scenario) -> None:
-    again = LogIndexer("node-a", scenario.run_dir, lambda: list(scenario.living.items()))
+    again = LogIndexer("node-a", LogStorage(scenario.run_dir), lambda: list(scenario.living.items()))
     before = [line.text for line in read_batch(scenario.run_dir, Query(), {}).lines]
     scenario.now_ns += 10**9
     again.poll()
@@ -168,7 +169,7 @@ def test_restarted_agent_continues_the_index(scenario: Scenario) -> None:
 
 
 def test_output_during_agent_downtime_gets_the_restart_time(scenario: Scenario) -> None:
-    again = LogIndexer("node-a", scenario.run_dir, lambda: list(scenario.living.items()))
+    again = LogIndexer("node-a", LogStorage(scenario.run_dir), lambda: list(scenario.living.items()))
     with (scenario.run_dir / "logs" / "worker-0.stdout").open("a") as file:
         file.write("agent is down\n")
     scenario.now_ns += 10**9

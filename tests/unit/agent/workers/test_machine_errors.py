@@ -18,10 +18,12 @@ from keepstep.agent.workers.machine_errors import TAIL_BYTES, machine_error_in
         ),
         ("RuntimeError: CUDA error: uncorrectable ECC error encountered", "CUDA error"),
         ("RuntimeError: CUDA error: device-side assert triggered", ""),
+        ("RuntimeError: HIP error: unspecified launch failure", "HIP error"),
+        ("RuntimeError: HIP error: invalid device ordinal", ""),
         ("FileNotFoundError: [Errno 2] No such file or directory: 'a'", ""),
         ("Stale file handle\n" + "." * TAIL_BYTES + "\nValueError: a typo", ""),
     ],
-    ids=range(7),
+    ids=range(9),
 )
 def test_only_errors_of_the_machine_are_found(tmp_path: Path, output: str, error: str) -> None:
     (tmp_path / "stderr").write_bytes(b"\xff" + output.encode())

@@ -12,6 +12,7 @@ import pytest
 
 from keepstep.agent.workers import cleanup, prestart
 from keepstep.agent.workers.log_files import log_path
+from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.agent.workers.prestart import PrestartedProcess
 from keepstep.agent.workers.process import Process
 from keepstep.inputs.host_memory import HostMemory
@@ -35,17 +36,18 @@ def environment(folder: Path, worker: int) -> dict[str, str]:
     }
 
 
-def start(folder: Path, code: str) -> PrestartedProcess:
+async def start(folder: Path, code: str) -> PrestartedProcess:
     command = [sys.executable, "-c", code]
-    return PrestartedProcess(
-        partial(Process.start, command, directory=None), environment(folder, 0), folder, 0
-    )
+    idle = PrestartedProcess(LogStorage(folder), 0)
+    await idle.start(partial(Process.start, command, directory=None), environment(folder, 0))
+    return idle
 
 
 def test_process_takes_the_identity_and_logs_of_the_next_worker(tmp_path: Path) -> None:
     async def scenario() -> None:
         exited = asyncio.Event()
-        assert start(tmp_path, WAITS).assign(7, environment(tmp_path, 7), exited.set) is not None
+        idle = await start(tmp_path, WAITS)
+        assert await idle.assign(7, environment(tmp_path, 7), exited.set) is not None
         await asyncio.wait_for(exited.wait(), WAIT_S)
 
     asyncio.run(scenario())
@@ -54,9 +56,9 @@ def test_process_takes_the_identity_and_logs_of_the_next_worker(tmp_path: Path) 
 
 def test_process_with_another_environment_is_discarded(tmp_path: Path) -> None:
     async def scenario() -> None:
-        idle = start(tmp_path, SLEEPS)
+        idle = await start(tmp_path, SLEEPS)
         assert (
-            idle.assign(7, environment(tmp_path, 7) | {"TORCHELASTIC_RESTART_COUNT": "1"}, pytest.fail)
+            await idle.assign(7, environment(tmp_path, 7) | {"TORCHELASTIC_RESTART_COUNT": "1"}, pytest.fail)
             is None
         )
         await idle.end()
@@ -73,9 +75,9 @@ def test_lost_process_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, available_bytes: int, warning: str
 ) -> None:
     async def scenario() -> None:
-        idle = start(tmp_path, code)
+        idle = await start(tmp_path, code)
         await wait_until_async(lambda: reasons, WAIT_S, "the warning")
-        assert idle.assign(7, environment(tmp_path, 7), pytest.fail) is None
+        assert await idle.assign(7, environment(tmp_path, 7), pytest.fail) is None
         await idle.end()
 
     reasons: list[str] = []
@@ -87,7 +89,8 @@ def test_lost_process_is_reported(
 
 def test_next_agent_spares_a_worker_whose_initial_environment_has_no_id(tmp_path: Path) -> None:
     async def scenario() -> None:
-        process = start(tmp_path, SLEEPS).assign(7, environment(tmp_path, 7), lambda: None)
+        idle = await start(tmp_path, SLEEPS)
+        process = await idle.assign(7, environment(tmp_path, 7), lambda: None)
         assert process is not None
         await wait_until_async(log_path(tmp_path, 7, "stdout").read_text, WAIT_S, "the process to start")
         assert cleanup.kill_orphans(tmp_path, {7: process.pid}) == 0

@@ -32,9 +32,9 @@ def _refused_call(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(pidfd, request.param, refuse)
 
 
-def start(script: str, exits: list[str]) -> Process:
+async def start(script: str, exits: list[str]) -> Process:
     streams = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    return Process.start(
+    return await Process.start(
         ["sh", "-c", script], os.environ, directory=None, on_exit=lambda: exits.append(script), **streams
     )
 
@@ -42,7 +42,7 @@ def start(script: str, exits: list[str]) -> Process:
 def test_child_reports_its_exit_code_or_signal_once() -> None:
     async def scenario() -> None:
         exits: list[str] = []
-        failing, sleeping = start("exit 7", exits), start("exec sleep 60", exits)
+        failing, sleeping = await start("exit 7", exits), await start("exec sleep 60", exits)
         assert await failing.wait(WAIT_S) and sleeping.alive
         sleeping.send(signal.SIGTERM)
         assert await sleeping.wait(WAIT_S)
