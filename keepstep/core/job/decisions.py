@@ -59,7 +59,7 @@ from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserv
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
-from keepstep.core.job.waiting import wait_for, waiting_deadlines
+from keepstep.core.job.waiting import refill_later, wait_for, waiting_deadlines
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.checkpoints import LastSave
 from keepstep.core.state.generations import replacement_generation, vacant_ranks
@@ -191,7 +191,9 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
 
 def _spare_deadlines(state: JobState) -> list[float | None]:
     """Return the deadlines for replenishing and testing spares."""
-    return [state.spare_pool.refill_at_s if state.incident is None else None, *check_deadlines(state)]
+    pool = state.spare_pool
+    refills_s = [pool.refill_at_s, pool.paused_until_s] if state.incident is None else []
+    return [*refills_s, *check_deadlines(state)]
 
 
 # ---- vacant ranks -------------------------------------------------------------------------------
@@ -511,16 +513,25 @@ def _describe_unreachable(state: JobState) -> str:
 def _refill(state: JobState, now_s: float) -> None:
     """Start spares up to the configured number, once training has resumed."""
     config = state.config
-    if state.incident is not None or not state.spare_pool.take_due_refill(now_s):
+    pool = state.spare_pool
+    if state.incident is not None:
+        return
+    starts_fail = state.restarts.start_failures >= config.start_failure_limit
+    if not starts_fail and pool.forget_pauses():
+        refill_later(state, now_s)
+    is_retry = pool.take_due_retry(now_s)
+    if not pool.take_due_refill(now_s) and not is_retry:
         return
     _stop_drained_spares(state)
     if config.transparent and not state.members.launch.mode and not state.progress.setup_over:
         return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
-    if state.restarts.start_failures >= config.start_failure_limit:
-        state.log(
-            f"the last {state.restarts.start_failures} spares died while starting: no more will be started",
-            "warning",
-        )
+    if state.transparent and state.checkpoints.loading:
+        return  # only the checkpoint tells which files a spare must not see; see `resuming.checkpoint_restored`
+    if starts_fail and not is_retry:
+        if pool.paused_until_s is None:
+            pool.pause(now_s)
+            failures = f"the last {state.restarts.start_failures} spares died while starting"
+            state.log(f"{failures}: trying again in {pool.pause_s:.0f} s", "warning")
         return
     missing = config.world_size + config.spares - state.members.active_count()
     for node, slot in state.healthiest_first(state.free_slots(), now_s)[: max(0, missing)]:

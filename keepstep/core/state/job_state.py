@@ -576,6 +576,7 @@ class JobState:
         """Open an incident, or add the victim to the one that is already open."""
         if self.incident is None:
             self.incident_count += 1
+            self.restarts.forget_start_failures()  # what has kept spares from starting may have passed
             evidence_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
             self.incident = Incident(
                 number=self.incident_count,

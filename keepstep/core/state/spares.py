@@ -9,6 +9,8 @@ from keepstep.core.state.probation import Probations
 UNAVAILABLE = (
     "unavailable"  # in the status, the readiness of a spare whose node is drained or does not respond
 )
+FIRST_PAUSE_S = 15.0
+MAX_PAUSE_S = 600.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -47,12 +49,16 @@ class SparePool:
 
     Attributes:
         refill_at_s: When to start the spares that are missing.
+        paused_until_s: While spares keep dying as they start, the time of the next attempt.
+        pause_s: The length of the latest such pause, or 0 if spares have started since.
         warmup_failures: The failed warm-ups since a spare last became hot.
         stays_warm: Whether spares no longer become hot, because they use too much memory or keep failing.
         tests: By worker, the state of its self-test.
     """
 
     refill_at_s: float | None = None
+    paused_until_s: float | None = None
+    pause_s: float = 0.0
     warmup_failures: int = 0
     stays_warm: bool = False
     tests: dict[int, SpareTest] = field(default_factory=dict)
@@ -67,6 +73,25 @@ class SparePool:
         if self.refill_at_s is None or now_s < self.refill_at_s:
             return False
         self.refill_at_s = None
+        return True
+
+    def pause(self, now_s: float) -> None:
+        """Put off the next attempt, for twice as long as the last time."""
+        self.pause_s = min(max(2 * self.pause_s, FIRST_PAUSE_S), MAX_PAUSE_S)
+        self.paused_until_s = now_s + self.pause_s
+
+    def forget_pauses(self) -> bool:
+        """Let the next pause be a short one again, and return whether this has ended one."""
+        was_paused = self.paused_until_s is not None
+        self.paused_until_s = None
+        self.pause_s = 0.0
+        return was_paused
+
+    def take_due_retry(self, now_s: float) -> bool:
+        """End a pause that is over, and return whether there was one."""
+        if self.paused_until_s is None or now_s < self.paused_until_s:
+            return False
+        self.paused_until_s = None
         return True
 
     def spare_became_hot(self) -> None:

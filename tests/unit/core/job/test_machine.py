@@ -263,15 +263,38 @@ def test_spares_are_replenished_after_training_resumes() -> None:
     assert [s.slot for s in of(StartWorker, job.advance_time(0.2))] == [1]
 
 
-def test_repeated_start_failures_stop_new_spares() -> None:
+def after_three_start_failures():
     job = training()
     job.die(3)
-    job.advance_time(60)
     for worker in range(4, 7):
-        job.die(worker)
         job.advance_time(60)
-    assert max(s.worker for s in of(StartWorker, job.past)) == 6
-    assert "no more will be started" in job.log_text()
+        job.die(worker)
+    return job
+
+
+def test_spares_that_keep_dying_are_started_with_growing_pauses() -> None:
+    job = after_three_start_failures()
+    for pause_s in (15, 30, 60, 120, 240, 480, 600, 600):
+        assert not of(StartWorker, job.advance_time(pause_s - 1))
+        assert f"died while starting: trying again in {pause_s} s" in job.log_text()
+        [start] = of(StartWorker, job.advance_time(5))
+        job.die(start.worker)
+
+
+def test_spare_that_starts_ends_the_pauses() -> None:
+    job = after_three_start_failures()
+    [start] = of(StartWorker, job.advance_time(20))
+    job.send(WorkerIdle(worker=start.worker, readiness="warm"))
+    job.die(start.worker)
+    assert of(StartWorker, job.advance_time(5))
+
+
+def test_recovery_starts_a_worker_although_spares_have_kept_dying() -> None:
+    job = after_three_start_failures()
+    job.advance_time(5)
+    job.die(1)
+    [start] = of(StartWorker, job.advance_time(1))
+    assert "no spare for rank 1" in start.reason
 
 
 def test_reports_from_a_fenced_worker_are_ignored() -> None:

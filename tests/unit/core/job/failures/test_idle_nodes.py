@@ -130,7 +130,7 @@ def test_new_node_gets_spares_after_they_kept_dying_on_another():
     for worker in range(2, 6):
         job.die(worker, status=1)
         job.advance_time(1.0)
-    assert "no more will be started" in job.log_text()
+    assert "died while starting: trying again in 15 s" in job.log_text()
     job.send(AgentLost(node="c", reason="gone"))
     job.send(AgentJoined(node="d", slots=1, peer="d:7"))
     assert [start.node for start in of(StartWorker, job.advance_time(1.0))] == ["d"]

@@ -225,15 +225,15 @@ def test_hot_spare_resets_warm_up_failures_and_idle_deaths_do_not_count() -> Non
         assert warms_up
 
 
-def test_repeated_usage_errors_at_startup_stop_new_spares() -> None:
+def test_repeated_usage_errors_at_startup_delay_new_spares() -> None:
     job = training(world_size=2, spares=1)
     job.die(2)
     for _ in range(3):
         number = start_next(job)
         job.send(UsageRejected(worker=number, message="there is no train.py"))
         job.die(number, status=127)
-    assert not of(StartWorker, job.advance_time(60))
-    assert "the last 3 spares died while starting: no more will be started" in job.log_text()
+    assert not of(StartWorker, job.advance_time(10))
+    assert "the last 3 spares died while starting: trying again in 15 s" in job.log_text()
 
 
 # ---- bandwidth -----------------------------------------------------------------------------------
