@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import queue
 import select
 import signal
 import socket
@@ -12,7 +13,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from keepstep import clock
@@ -29,10 +30,12 @@ from keepstep.worker.process import forking
 from keepstep.worker.process.local_rank import GpuTarget
 
 EXIT_TIMEOUT_S = 10.0
+LOG_WAIT_S = 2.0
 _POLL_S = 0.1
 _EXIT_POLL_S = 0.005
 # These come from outside: from the kernel when memory or /dev/shm runs out, or from a person.
 _EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGBUS, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_log_in_use = threading.Lock()  # so that at most one thread waits for the storage
 
 
 class _StartedDrill:
@@ -200,6 +203,34 @@ def _of_exit(status: int | None) -> DrillReport:
     return DrillReport("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
 
 
+@contextlib.contextmanager
+def _opened_log(path: str) -> Iterator[int]:
+    """Provide the descriptor of a drill's log, or of /dev/null. A spare that waited for storage could take no rank."""
+    opened: queue.SimpleQueue[int | None] = queue.SimpleQueue()
+    is_inherited = threading.Event()
+
+    def hold_open() -> None:
+        try:
+            with open(path, "wb") as log:
+                opened.put(log.fileno())
+                is_inherited.wait()
+        except OSError:
+            opened.put(None)
+        finally:
+            _log_in_use.release()
+
+    try:
+        descriptor = None
+        if _log_in_use.acquire(blocking=False):
+            threading.Thread(target=hold_open, name="keepstep-drill-log", daemon=True).start()
+            with contextlib.suppress(queue.Empty):
+                descriptor = clock.get(opened, LOG_WAIT_S)
+        with open(os.devnull, "wb") as nowhere:
+            yield nowhere.fileno() if descriptor is None else descriptor
+    finally:
+        is_inherited.set()
+
+
 def _spawn(order: StartDrill, descriptor: int, target: GpuTarget | None) -> _DrillProcess:
     original = launch.original()
     purpose = "caches" if order.caches_only else "check"
@@ -214,8 +245,8 @@ def _spawn(order: StartDrill, descriptor: int, target: GpuTarget | None) -> _Dri
         *original.command,
     ]
     command = [sys.executable, "-u", "-m", "keepstep.transparent.startup.drill_main", *arguments]
-    with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
-        process = _fork(command, log.fileno(), descriptor) or _StartedDrill(
+    with _opened_log(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME)) as log:
+        process = _fork(command, log, descriptor) or _StartedDrill(
             sandbox.start_outside(
                 command,
                 env=original.environment,

@@ -105,15 +105,12 @@ def end_warm_up() -> None:
         os.close(_launch.standard_input)
         _launch.standard_input = None
     logs, _launch.logs = _launch.logs, ()
-    _mark(logs, b"\n" + WARM_UP_ENDED)
-    for descriptor in logs:
-        os.close(descriptor)
+    _mark(logs, b"\n" + WARM_UP_ENDED, closes=True)
 
 
-def _mark(logs: Sequence[int], line: bytes) -> None:
+def _mark(logs: Sequence[int], line: bytes, *, closes: bool = False) -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    for descriptor in logs:
-        with contextlib.suppress(OSError):  # the disk may be full
-            os.write(descriptor, line + b"\n")
+    for name, descriptor in zip(("stdout", "stderr"), logs, strict=False):
+        output.write_mark(name, descriptor, line + b"\n", closes=closes)

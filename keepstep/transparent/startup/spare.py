@@ -30,7 +30,7 @@ from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.network.ports import PrivatePorts
 from keepstep.transparent.startup.preparation import IdlePreparation
 from keepstep.wire.memory import background
-from keepstep.worker.process import local_rank
+from keepstep.worker.process import local_rank, output
 from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start
 
@@ -89,6 +89,9 @@ class _Spare:
         self._preparation.begin()
         self._exit_if_outdated()
         rank = self._waiter.wait(self._while_idle)
+        output.write_in_background(
+            int(os.environ["KEEPSTEP_WORKER"])
+        )  # from here on, ranks wait for this one
         self._exit_if_damaged()
         if process_inputs().known.shared is None:
             self._exit_if_outdated()

@@ -27,6 +27,7 @@ from keepstep.wire.transport.agent_socket import connect_to_agent
 _CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every architecture
 _ALL = 0xFFFFFFFF
 _TIMEOUT_S = 10.0
+_CLOSE_WAIT_S = 0.5  # closing its copy of a log waits for the file server
 
 
 class LivenessSockets:
@@ -62,14 +63,15 @@ class LivenessSockets:
 
 def _hold_privately(descriptor: int, close_range: Callable[..., int]) -> Callable[[], None]:
     """Start a thread whose only descriptor is a copy of `descriptor`. Returns the function that ends it."""
-    copied, ended = _thread.allocate_lock(), _thread.allocate_lock()
-    copied.acquire()
-    ended.acquire()
+    copied, closed, ended = (_thread.allocate_lock() for _ in range(3))
+    for lock in (copied, closed, ended):
+        lock.acquire()
     # All are C functions that allocate no container. If the first fails, `any` skips the others.
     calls: list[Callable[[], object]] = [
         partial(close_range, descriptor + 1, _ALL, _UNSHARE),
-        partial(os.closerange, 0, descriptor),
         copied.release,
+        partial(os.closerange, 0, descriptor),
+        closed.release,
         ended.acquire,
     ]
     # The thread inherits the mask. Python's signal handler writes to a descriptor too.
@@ -81,4 +83,5 @@ def _hold_privately(descriptor: int, close_range: Callable[..., int]) -> Callabl
     if not copied.acquire(timeout=_TIMEOUT_S):
         ended.release()
         raise TimeoutError("the liveness thread has not taken over its socket")
+    closed.acquire(timeout=_CLOSE_WAIT_S)
     return ended.release

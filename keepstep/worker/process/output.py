@@ -1,7 +1,7 @@
 """Keeps the storage of a worker's logs from failing or blocking its steps.
 
 Under `keepstep run`, stdout and stderr are files in the run directory, so print() would raise on a full disk, and
-hang with a file server. Once the worker has joined the job, `log_thread` writes them. Output that cannot be written or queued
+hang with a file server. Once the worker has a rank, `log_thread` writes them. Output that cannot be written or queued
 is dropped, and a later line in the log states how many bytes were lost.
 """
 
@@ -12,6 +12,7 @@ import contextlib
 import errno
 import io
 import os
+import re
 import stat
 import sys
 from functools import partial
@@ -36,6 +37,7 @@ class _LossyFile(io.FileIO):
 
     Attributes:
         log: The worker's log under another descriptor, since the script may redirect this one while output is queued.
+        pending_mark: A line for the console that could not be written. It precedes the next output.
     """
 
     # A script's `__del__` may print after this module's globals are gone.
@@ -44,6 +46,7 @@ class _LossyFile(io.FileIO):
     def __init__(self, descriptor: int) -> None:
         super().__init__(descriptor, "w", closefd=False)
         self.log: io.FileIO | None = None
+        self.pending_mark = b""
         self._unqueued_bytes = 0
         self._lost_bytes = 0
         self._lost_reason = ""
@@ -65,6 +68,8 @@ class _LossyFile(io.FileIO):
             self._lost_bytes += skipped_bytes
             self._lost_reason = TOO_SLOW
         try:
+            while self.pending_mark and file is self.log:
+                self.pending_mark = self.pending_mark[self._write_raw(file, self.pending_mark) :]
             if self._lost_bytes:
                 notice = f"\nkeepstep: {self._lost_bytes} bytes are missing here: {self._lost_reason}\n"
                 self._write_raw(file, notice.encode())
@@ -94,10 +99,35 @@ def write_in_background(worker: int) -> None:
         return
     _is_in_background = True
     for stream, file in _files.items():
-        if not file.closed and _path_of(file).endswith(f"/worker-{worker}.{stream}"):
+        # On blocked storage, the log of a prestarted process has not been renamed yet.
+        if not file.closed and re.search(rf"/(worker-{worker}|successor-of-\d+)\.{stream}$", _path_of(file)):
             file.log = io.FileIO(os.dup(file.fileno()), "w", closefd=False)
     log_thread.start()
     atexit.register(_finish)
+
+
+def write_mark(stream: str, descriptor: int, line: bytes, *, closes: bool) -> None:
+    """Append a line that decides what the console shows, so it must not be lost. `descriptor` is that of the log."""
+
+    def keep_for_later() -> None:
+        if stream in _files:
+            _files[stream].pending_mark = line
+
+    def write() -> None:
+        if stream in _files:
+            _files[stream].pending_mark = b""
+        with contextlib.suppress(OSError):
+            try:
+                written = os.write(descriptor, line)
+            finally:
+                if closes:
+                    os.close(descriptor)  # NFS reports a full quota only here
+            if written == len(line):
+                return
+        keep_for_later()
+
+    if not log_thread.run(write):
+        keep_for_later()
 
 
 def _finish() -> None:

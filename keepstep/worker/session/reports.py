@@ -101,8 +101,9 @@ class ReportWriter:
 
     def _open(self, rank: int) -> None:
         if self._descriptor >= 0:
-            os.close(self._descriptor)
+            descriptor = self._descriptor
             self._descriptor = self._rank = -1
+            os.close(descriptor)  # it is closed even if this reports that an earlier write has failed
         self._directory.mkdir(parents=True, exist_ok=True)
         path = self._directory / f"rank-{rank}.jsonl"
         if self._world_size is not None:
