@@ -10,6 +10,7 @@ from keepstep.core.events import (
     AgentJoined,
     CheckpointOffered,
     CheckpointRejected,
+    CheckpointRestored,
     MirrorChanged,
     ModeChosen,
     ScriptFailed,
@@ -143,6 +144,15 @@ def test_transparent_job_rolls_back_by_default_but_not_in_a_loop():
         if attempt < 3:
             job.find(checkpoint).start_ranks().resume_all(101)
     assert len(job.notes("rolled_back")) == 3 and "restarted 3 times" in of(EndJob, job.past)[0].reason
+
+
+def test_transparent_spare_starts_once_all_ranks_have_loaded():
+    job = CheckpointingJob(**TRANSPARENT, spares=1).find(stored(100, mode="transparent"))
+    job.start_ranks(load=False).advance_time(5)
+    for worker in job.generation.ranks:
+        assert len(of(StartWorker, job.past)) == 2
+        job.send(CheckpointRestored(worker=worker, step=100))
+    assert len(of(StartWorker, job.past)) == 3
 
 
 def test_script_error_in_transparent_mode_is_not_retried_by_default():
