@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -71,7 +72,7 @@ class SlurmAttempt:
     @property
     def is_over(self) -> bool:
         """Whether the batch script has seen the job end, so that the nodes have nothing left to do."""
-        return self._file("ended").exists()
+        return os.path.exists(self._file("ended"))  # unlike Path.exists, it survives failing storage
 
     @property
     def follows_another(self) -> bool:

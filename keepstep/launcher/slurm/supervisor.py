@@ -35,7 +35,7 @@ from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
 from keepstep.launcher.slurm.requeue import LogLine, checkpoint_to_resume, request_stop, requeue
 from keepstep.ledger.exclusions import DEFAULT_DIRECTORY
-from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
+from keepstep.ledger.rundir import DEFAULT_PARENT, Address, RunDirectory, is_storage_failure, new_token
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, of_batch_job
@@ -49,6 +49,7 @@ RANKS_PER_S = 256  # a large job's status is requested less often, because build
 # Added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start.
 ELECTION_S = 45.0
 STOP_MARGIN_S = 60.0
+STORAGE_TIMEOUT_S = 600.0  # how long a job without a controller waits to read its ledger
 NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
 
 
@@ -142,13 +143,14 @@ class _Supervisor:
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
         self._stopped_for = ""  # a reason to requeue
         self._leaving: set[str] = set()
+        self._address: Address | None = None  # the last one that could be read
         self._rejected = False  # the agents rejected their options, and would do so again
 
     def run(self) -> int:
         attempt = self._attempt
         if attempt.restarts:
             self._replacements.cancel()
-        if attempt.follows_another and _job_end(attempt.run) == JobEnd(exit_code=0):
+        if attempt.follows_another and _read_end_patiently(attempt.run) == JobEnd(exit_code=0):
             self._log_line("the job had finished before it was requeued", "info")
             return 0
         self._prepare()
@@ -160,7 +162,7 @@ class _Supervisor:
             if controller.exit_code is None:
                 srun = self._start_nodes()
                 end = self._watch(controller, srun)
-            elif (end := _job_end(attempt.run)) is None:
+            elif (end := _read_end_patiently(attempt.run)) is None:
                 return controller.exit_code or EXIT_FAILED  # it has printed why it cannot start
         finally:
             attempt.mark_over()
@@ -228,16 +230,25 @@ class _Supervisor:
         """Wait for the job's end. Return None if it has lost its controller for good."""
         attempt, status_s, alive_s, stopping = self._attempt, 0.0, clock.running_s(), False
         interval_s = max(STATUS_INTERVAL_S, self._options.world_size / RANKS_PER_S)
+        replaced = False
+        readable_since_s = -math.inf
         while True:
-            now_s, replaced = clock.running_s(), attempt.run.latest().path != attempt.run.path
+            now_s = clock.running_s()
+            with contextlib.suppress(OSError):
+                replaced = replaced or attempt.run.latest().path != attempt.run.path
             if controller.exit_code is None and not replaced:
                 alive_s = now_s
-            elif (end := _job_end(attempt.run)) is not None:
+            elif isinstance(end := _job_end(attempt.run), JobEnd):
                 return end
+            elif end is not None:  # the job may have ended, or have a new controller
+                readable_since_s = now_s
+                if now_s - alive_s > STORAGE_TIMEOUT_S:
+                    self._log_line(f"no controller answers, and the ledger cannot be read: {end}", "error")
+                    return None
             elif controller.can_restart and not (replaced or self._signals.terminated):
                 self._log_line("the controller crashed: restarting it", "warning")
                 controller.restart()
-            elif now_s - alive_s > attempt.failover_s + interval_s:
+            elif now_s - max(alive_s, readable_since_s) > attempt.failover_s + interval_s:
                 return None
             if now_s >= status_s:
                 status_s = now_s + interval_s
@@ -256,8 +267,10 @@ class _Supervisor:
     def _status(self) -> dict[str, Any] | None:
         """Return the status from the current controller, which is on another node after a failover."""
         with contextlib.suppress(KeepstepError, OSError):
-            if (address := self._attempt.run.latest().address()) is not None:
-                return dict(get_json(address, "/api/status"))
+            self._address = self._attempt.run.latest().address() or self._address
+        with contextlib.suppress(KeepstepError, OSError):
+            if self._address is not None:
+                return dict(get_json(self._address, "/api/status"))
         return None
 
     def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
@@ -328,8 +341,21 @@ def _resolve(submission: Submission, given: Mapping[str, str]) -> RunOptions:
     )
 
 
-def _job_end(run: RunDirectory) -> JobEnd | None:
-    with contextlib.suppress(KeepstepError, OSError), LedgerReader(run.latest().ledger) as ledger:
-        if (end := ledger.first("end")) is not None:
-            return JobEnd(exit_code=end.value()["exit_code"], by=end.value()["by"])
-    return None
+def _job_end(run: RunDirectory) -> JobEnd | Exception | None:
+    """Return how the job has ended, None if it has not, or the storage failure that keeps this unknown."""
+    try:
+        with LedgerReader(run.latest().ledger) as ledger:
+            end = ledger.first("end")
+    except (KeepstepError, OSError) as error:
+        return error if is_storage_failure(error) else None
+    return None if end is None else JobEnd(exit_code=end.value()["exit_code"], by=end.value()["by"])
+
+
+def _read_end_patiently(run: RunDirectory) -> JobEnd | None:
+    """Like `_job_end`, but wait out a storage failure. Raises KeepstepError if it lasts."""
+    until_s = clock.running_s() + STORAGE_TIMEOUT_S
+    while isinstance(end := _job_end(run), Exception):
+        if clock.running_s() >= until_s:
+            raise KeepstepError(f"cannot read from {run.path} whether the job has finished: {end}")
+        time.sleep(STATUS_INTERVAL_S)
+    return end

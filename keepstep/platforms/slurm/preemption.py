@@ -12,7 +12,6 @@ machines that were not tried yet come first, then the lowest priority, then the 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shlex
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from dataclasses import dataclass, field
 from keepstep import clock
 from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
+from keepstep.wire.subprocesses import run_program
 
 COMMAND_TIMEOUT_S = 10.0
 FREE_TIMEOUT_S = 60.0  # allows for the preempted job's grace period
@@ -181,25 +181,12 @@ async def _run(*command: str) -> str:
         name: value for name, value in os.environ.items() if not name.startswith(("SQUEUE_", "SINFO_"))
     }
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            env=environment,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-    except OSError as error:
-        raise SlurmError(f"cannot run {command[0]}: {error.strerror}") from None
-    try:
-        out, err = await asyncio.wait_for(process.communicate(), COMMAND_TIMEOUT_S)
+        done = await run_program(*command, env=environment, timeout_s=COMMAND_TIMEOUT_S)
     except TimeoutError:
         raise SlurmError(f"{command[0]} did not answer within {COMMAND_TIMEOUT_S:g} s") from None
-    finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
-    if process.returncode:
-        lines = err.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]
+    except OSError as error:
+        raise SlurmError(f"cannot run {command[0]}: {error.strerror}") from None
+    if done.returncode:
+        lines = done.stderr.decode(errors="replace").strip().splitlines() or [f"exit code {done.returncode}"]
         raise SlurmError(f"{' '.join(command[:2])}: {lines[-1][:300]}")
-    return out[:MAX_OUTPUT].decode(errors="replace").strip()
+    return done.stdout[:MAX_OUTPUT].decode(errors="replace").strip()
