@@ -286,7 +286,8 @@ class WorkerSegment:
     def enter(self, phase: Phase) -> None:
         """Enter a phase and record the current time."""
         words = self._words
-        # Written first, so that a reader never sees a new phase with an old time.
+        # Written first, so that a reader does not see a new phase with an old time. AArch64 may reorder the
+        # stores for an instant. That is harmless while a timeout takes effect only after two polls have agreed.
         words[_WORD_SINCE] = time.monotonic_ns()
         words[_WORD_PHASE] = phase
 
