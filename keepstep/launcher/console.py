@@ -117,10 +117,8 @@ class Terminal:
         self._thread = threading.Thread(target=self._work, name="keepstep-console", daemon=True)
         self._thread.start()
         self._handler = _TerminalHandler(self._put)
-        logging.getLogger("keepstep").addHandler(self._handler)
-        # Libraries such as asyncio would write to stderr themselves.
-        self._last_resort = logging.lastResort
-        logging.lastResort = self._handler
+        # On the root logger, or libraries such as asyncio would write to stderr themselves.
+        logging.getLogger().addHandler(self._handler)
 
     @property
     def refresh_s(self) -> float:
@@ -140,8 +138,7 @@ class Terminal:
 
     def close(self) -> None:
         """Flush the queued lines, with a timeout, and remove the live table."""
-        logging.getLogger("keepstep").removeHandler(self._handler)
-        logging.lastResort = self._last_resort
+        logging.getLogger().removeHandler(self._handler)
         try:
             self._lines.put(None, timeout=CLOSE_TIMEOUT_S)
         except queue.Full:

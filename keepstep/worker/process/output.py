@@ -101,7 +101,10 @@ def write_in_background(worker: int) -> None:
     for stream, file in _files.items():
         # On blocked storage, the log of a prestarted process has not been renamed yet.
         if not file.closed and re.search(rf"/(worker-{worker}|successor-of-\d+)\.{stream}$", _path_of(file)):
-            file.log = io.FileIO(os.dup(file.fileno()), "w", closefd=False)
+            # The constructor calls fstat, which on the log itself would wait for its file server.
+            log = io.FileIO(os.open(os.devnull, os.O_WRONLY), "w", closefd=False)
+            os.dup2(file.fileno(), log.fileno(), inheritable=False)
+            file.log = log
     log_thread.start()
     atexit.register(_finish)
 

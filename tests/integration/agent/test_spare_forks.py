@@ -10,6 +10,7 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import psutil
 import pytest
@@ -191,3 +192,13 @@ async def rejection_of_hook(folder: Path, module: str, code: str) -> str:
 @async_test
 async def test_server_with_state_that_cannot_be_forked_is_not_used(tmp_path, code, reason):
     assert reason in await rejection_of_hook(tmp_path, "sitecustomize", code)
+
+
+@async_test
+async def test_server_that_could_not_start_is_tried_again(monkeypatch):
+    forks = forkserver.SpareForks()
+    start_server = AsyncMock(side_effect=OSError("Stale file handle"))
+    for retry_s in (0, 600, 600):
+        monkeypatch.setattr(forkserver, "RETRY_S", retry_s)
+        assert await forks.child(start_server) is None
+    assert start_server.call_count == 2

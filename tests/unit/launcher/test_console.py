@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
+import linecache
 import logging
 import os
+import threading
 import time
 from pathlib import Path
 from typing import TextIO
@@ -126,3 +129,33 @@ def test_terminal_shows_the_live_table_below_the_lines() -> None:
     os.close(leader)
     assert "THE TABLE" in shown and "keepstep: started" in shown and "of a worker" in shown
     assert shown.index("keepstep: started") < shown.rindex("THE TABLE")
+
+
+def test_output_continues_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise OSError(errno.EDQUOT, "quota")
+
+    with opened(tmp_path / "out") as out:
+        terminal = Terminal(out=out, err=out)
+        monkeypatch.setattr(os, "write", fail_once)
+        terminal.line("lost")
+        terminal.line("kept")
+        terminal.close()
+    assert (tmp_path / "out").read_text() == "\nkeepstep: warning: 5 bytes could not be written here\nkept\n"
+
+
+def test_only_the_writer_reads_the_source_of_a_librarys_traceback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readers = set()
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # those of pytest format records too
+    monkeypatch.setattr(linecache, "checkcache", lambda *_: readers.add(threading.current_thread().name))
+    with opened(tmp_path / "out") as out:
+        terminal = Terminal(out=out, err=out)
+        try:
+            int("seven")
+        except ValueError:
+            logging.getLogger("library").exception("failed")
+        terminal.close()
+    assert readers == {"keepstep-console"} and 'int("seven")' in (tmp_path / "out").read_text()

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from keepstep.agent.config import AgentConfig
+from keepstep.agent.control import failover
 from keepstep.agent.control.failover import ENTRIES_FILE, FAILOVER_STATE_FILE, RaftFollower
 from keepstep.core.failover.messages import (
     AppendEntries,
@@ -263,3 +265,20 @@ def test_blocked_replica_does_not_block_the_event_loop(tmp_path: Path) -> None:
         running.cancel()
 
     asyncio.run(scenario())
+
+
+def test_no_vote_is_given_while_the_storage_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    follower = Follower(tmp_path)
+    follower.append("1")
+    follower.away = 60.0
+    storage = threading.Event()
+    follower._thread.start()
+    follower._thread.run(storage.wait)
+    with monkeypatch.context() as patch:
+        patch.setattr(failover, "STATE_WAIT_S", 0.01)
+        assert not follower.votes()
+    storage.set()
+    asyncio.run(follower._thread.call(lambda: None, 20))
+    assert follower.append("2", after=1, before="1").ok, "the vote was taken back"
+    assert asyncio.run(follower._thread.finish(20))
+    assert Follower(tmp_path).append("3", after=2, before="2").ok, "also in the file"

@@ -244,3 +244,10 @@ def test_broken_pipe_does_not_stop_the_console(tmp_path: Path) -> None:
         screen.write(0, text)
         screen.console.poll()
     assert attempted == [f"[rank 0 | worker 0 | gen 0] {word}" for word in ("one", "two", "three")]
+
+
+def test_replacement_is_shown_if_its_warm_up_ends_before_the_console_catches_up(screen: Screen) -> None:
+    screen.console.follow(7, 0, warms_up=True)
+    screen.write(7, b"warming up\n" + WARM_UP_ENDED + b"\ntraining\n")
+    screen.console.promoted(7, 0, 1, fresh=False)
+    assert screen.shown() == ["[rank 0 | worker 7 | gen 1] training"]

@@ -256,3 +256,33 @@ def test_line_round_trips_through_a_list() -> None:
     assert LogLine.from_list(line.to_list()) == line
     with pytest.raises((ValueError, TypeError)):
         LogLine.from_list(["x"])
+
+
+def test_log_that_is_briefly_unreadable_keeps_its_times(scenario: Scenario) -> None:
+    before = read_batch(scenario.run_dir, Query(), {}).lines
+    log = scenario.run_dir / "logs/worker-0.stdout"
+    away = log.rename(scenario.run_dir / "away")
+    scenario.poll()
+    away.rename(log)
+    scenario.poll()
+    assert read_batch(scenario.run_dir, Query(), {}).lines == before
+
+
+@pytest.mark.slow
+def test_index_entries_share_their_requests(file_server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index, "WRITE_INTERVAL_S", 3600)
+    client = file_server.mount("client", cache_s=3600)
+    scenario = Scenario(client.path, monkeypatch)
+    (client.path / "logs/worker-0.stderr").touch()
+    scenario.start(0)
+    scenario.write(0, "first\n")
+    with (client.path / "logs/worker-0.stdout").open("ab", buffering=0) as log:
+        client.requests()
+        for _ in range(10):
+            log.write(b"line\n")
+            scenario.now_ns += 1
+            scenario.times.poll(may_defer=True)
+        scenario.poll()
+        requests = client.requests()
+    assert (requests["open"], requests["write"]) == (1, 10 + 1)
+    assert len({line.time_ns for line in read_batch(client.path, Query(), {}).lines}) == 11

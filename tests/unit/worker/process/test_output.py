@@ -81,3 +81,11 @@ print("second")
 
 def test_finalizer_may_print_after_the_modules_are_cleared(tmp_path):
     assert log_of(tmp_path, "atexit._run_exitfuncs(); vars(output).clear(); print('late')") == "late\n"
+
+
+def test_mark_that_cannot_be_written_precedes_the_next_output(tmp_path):
+    script = """
+output.write_mark("stdout", os.open("/dev/full", os.O_WRONLY), b"mark ", closes=True)
+print("next")
+"""
+    assert log_of(tmp_path, script) == "mark next\n"

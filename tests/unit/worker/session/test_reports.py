@@ -102,3 +102,17 @@ def test_blocked_storage_delays_lines_and_drops_those_beyond_the_limit(tmp_path,
     assert output.log_thread.stop(20)
     assert sorted(read_reports(tmp_path).counted(0)) == [0, 1, 5]
     assert "3 reports of rank 0 are lost" in capsys.readouterr().err
+
+
+def test_reports_continue_after_an_error_at_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def close_over_quota(descriptor: int) -> None:
+        monkeypatch.undo()
+        os.close(descriptor)
+        raise OSError(errno.EDQUOT, "quota")
+
+    writer = ReportWriter(str(tmp_path), worker=0)
+    writer.write(0, {"step": 0})
+    monkeypatch.setattr(os, "close", close_over_quota)
+    writer.write(1, {"step": 1})
+    writer.write(1, {"step": 2})
+    assert json.loads((tmp_path / "reports/rank-1.jsonl").read_text())["step"] == 2
