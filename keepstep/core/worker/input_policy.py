@@ -101,7 +101,8 @@ def decide_input(facts: InputFacts, guesses: InputGuesses) -> InputDecision:
 
     # A stored marker or index must not appear without the files that were made with it.
     if facts.change is FileChange.MISSING:
-        is_expected = facts.is_written_by_job or facts.is_in_library_cache or facts.is_system_file
+        is_setting_of_node = facts.is_system_file and not facts.is_large
+        is_expected = facts.is_written_by_job or facts.is_in_library_cache or is_setting_of_node
         if (is_expected or guesses.is_made_on_demand) and not guesses.has_newer_checkpoint:
             return _read_afresh("is taken to be temporary or local to a node", is_unverified=not is_expected)
 

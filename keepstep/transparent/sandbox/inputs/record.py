@@ -59,7 +59,7 @@ class InputFile(NamedTuple):
     Attributes:
         digest: The result of `digest_of`. Empty if the file had changed before it could be examined.
         samples: How many blocks the digest covers, or WHOLE, WITHOUT_SECRETS or KEYED.
-        is_generated: The job or a cache has made it, so a warm-up is expected to make it again if it is missing.
+        is_generated: The job, a cache or the system has made it, so a warm-up that misses it should get its own.
         is_later: It was first read in the step segment of a waypoint.
         is_held: The rank had it open or mapped at a commit point.
         born_ns: When a held file was created, if that is known. With the inode, it identifies the file itself.

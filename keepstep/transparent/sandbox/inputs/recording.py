@@ -109,8 +109,9 @@ class InputRecording:
             else:
                 stores = owner is FileOwner.USER and not has_tool_name(name)
                 file = self._examine_small(name, path, stamp, kind, stores=stores)
-            if owner is not FileOwner.USER:  # no job saves its checkpoints there
-                file = file._replace(kind=InputKind.DATA)
+            # No job saves its checkpoints there. Another node may have its cache or its home in another place.
+            if owner is not FileOwner.USER:
+                file = file._replace(kind=InputKind.DATA, is_generated=True)
             self.add(name, file._replace(is_later=is_later))
 
     def _count_file(self, group: str) -> bool:

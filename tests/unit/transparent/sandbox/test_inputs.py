@@ -326,6 +326,16 @@ def test_library_may_write_an_equal_file_to_its_cache_again(inputs, monkeypatch)
     assert after_warm_up(inputs.known).unverified
 
 
+def test_cache_that_another_node_has_in_another_place_is_not_reported(inputs, monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", os.path.abspath("node0"))
+    read_files(inputs, {"node0/blob": LARGE})
+    inputs.known.check.versions.loaded.clear()
+    os.rename("node0", "node1")
+    monkeypatch.setenv("HF_HUB_CACHE", os.path.abspath("node1"))
+    differences = after_warm_up(inputs.known)
+    assert differences.listed and not differences.reported
+
+
 def test_rank_stores_only_the_contents_that_rank_0_lacks(inputs, monkeypatch):
     monkeypatch.setattr(inputs.known, "find_loaded_code", set)
     read_files(inputs, {"model.py": b"common", "rank1.yaml": b"own"})
