@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import subprocess
 import sys
@@ -49,7 +48,7 @@ class _Sandbox:
             self.view, self._patches, self._warn_of_programs, has_hooks=self._hooks is not None
         )
         self._patches.spread()
-        native.install(functools.partial(native.open_in, self.view), self._patches)
+        native.install_in(self.view, self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = _NO_BYTECODE  # the import system does not use the patched functions

@@ -77,7 +77,25 @@ def install(opener: Opener, patches: Patches, *, writers: bool | None = None) ->
     )
 
 
-def open_in(view: View, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
+def install_in(view: View, patches: Patches) -> None:
+    """Patch the libraries for the sandbox."""
+    install(functools.partial(_open_in, view), patches)
+    connect = functools.partial(_connect_read_only, view)
+    patches.on_import({"_sqlite3": lambda module: patches.function(module, "connect", connect)})
+
+
+def _connect_read_only(view: View, original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
+    """Let a read-only URI find the warm-up's database. SQLite may be part of the interpreter, which has no hooks."""
+    if kwargs.get("uri") and isinstance(database, str) and database.startswith("file:"):
+        address = urllib.parse.urlsplit(database)
+        if address.path and re.search("mode=ro|immutable=1", address.query):
+            entry = view.find(urllib.parse.unquote(address.path, errors="surrogateescape"))
+            if entry.private:
+                database = f"file:{urllib.parse.quote(os.fsencode(entry.location))}?{address.query}"
+    return original(database, *args, **kwargs)
+
+
+def _open_in(view: View, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
     """The `Opener` of the sandbox."""
     entry = view.find(path)
     try:

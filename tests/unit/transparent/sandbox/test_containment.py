@@ -287,6 +287,7 @@ def test_early_references_and_paths_in_buffers_are_contained(site):
         tempfile.NamedTemporaryFile(dir=".").close()
         import sqlite3
         sqlite3.connect(b"runs.db").execute("create table runs(name)")
+        sqlite3.connect("file:runs.db?mode=ro", uri=True).execute("select name from runs")
         sqlite3.connect("file:%FF.db", uri=True).execute("create table runs(name)")
         assert os.path.exists("runs.db") and os.path.exists(bytes([255]) + b".db")
     """)
