@@ -14,9 +14,9 @@ import re
 import sys
 from collections.abc import Callable
 
-_LOCAL_TYPES = frozenset(
+LOCAL_TYPES = frozenset(
     {"btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "overlay", "squashfs", "xfs", "zfs"}
-    | {"devtmpfs", "proc", "ramfs", "sysfs", "tmpfs"}
+    | {"devtmpfs", "fuse.fuse-overlayfs", "proc", "ramfs", "rootfs", "sysfs", "tmpfs"}
 )
 _MAX_LINKS = 40
 _REMEMBERED_DIRECTORIES = 4096
@@ -34,7 +34,7 @@ class MountGuard:
 
     def __init__(self, readlink: Callable[[str], str] = os.readlink) -> None:
         self._readlink = readlink
-        self._types = _mount_types()
+        self._types = mount_types()
         self.used: set[str] = set()
         self._enter = functools.lru_cache(_REMEMBERED_DIRECTORIES)(functools.partial(self._walk, uses=True))
         self._enter(sys.prefix)
@@ -74,7 +74,7 @@ class MountGuard:
         kind = self._types.get(path)
         if kind is None:
             return self._types.get(os.path.dirname(path)) == "autofs"
-        return kind not in _LOCAL_TYPES
+        return kind not in LOCAL_TYPES
 
     def _link_target(self, path: str) -> str | None:
         try:
@@ -83,7 +83,7 @@ class MountGuard:
             return None
 
 
-def _mount_types() -> dict[str, str]:
+def mount_types() -> dict[str, str]:
     """Return the file system type of each mount point."""
     types = {}
     # Transparent mode patches `open`, and its patches call this function.

@@ -4,39 +4,30 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import stat
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from keepstep.inputs.mounts import LOCAL_TYPES, mount_types
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.originals import files, posix
 
 TAIL_BYTES = 256
 _BLOCK_BYTES = 64 << 10
 _MAX_SEARCHED_BYTES = 64 << 20
-_LOCAL_TYPES = frozenset(
-    {"btrfs", "ext2", "ext3", "ext4", "f2fs", "fuse.fuse-overlayfs", "overlay", "xfs", "zfs"}
-    | {"devtmpfs", "proc", "ramfs", "rootfs", "sysfs", "tmpfs"}
-)
-_ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 class MountTable:
     """The mounts of this process when the table was made. No question reaches a file server."""
 
     def __init__(self) -> None:
-        self._types: dict[str, str] = {}
-        with contextlib.suppress(OSError), files.open("/proc/self/mounts", "rb") as file:
-            for line in file:
-                _, folder, kind, *_ = os.fsdecode(line).split(" ")
-                self._types[_ESCAPED.sub(lambda match: chr(int(match[1], 8)), folder)] = kind
+        self._types = mount_types()
 
     def is_shared(self, path: str) -> bool:
         """Return whether other nodes may see the file at a canonical path."""
         while path not in self._types and (parent := os.path.dirname(path)) != path:
             path = parent
-        return self._types.get(path) not in _LOCAL_TYPES
+        return self._types.get(path) not in LOCAL_TYPES
 
 
 class AppendedTail(NamedTuple):

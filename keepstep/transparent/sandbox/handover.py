@@ -34,6 +34,8 @@ class Handover:
     def _sandboxed(self, location: str) -> ShadowEntry | None:
         if not location.startswith("/") or location.endswith(" (deleted)"):
             return None
+        if self._view.places.is_own(self._view.shadow.visible_path(location)):
+            return None  # before any lookup, because the storage of the logs may hang
         entry = self._view.find(location, follow=False)
         return None if self._view.places.is_own(entry.path) else entry
 
@@ -124,6 +126,7 @@ def real_files_being_written(view: View) -> set[str]:
             if (
                 not is_written
                 or path.startswith("/dev/")
+                or view.places.is_own(path)
                 or re.fullmatch(nccl_pattern, os.path.basename(path))
             ):
                 continue

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -80,19 +81,29 @@ def install(opener: Opener, patches: Patches, *, writers: bool | None = None) ->
 def install_in(view: View, patches: Patches) -> None:
     """Patch the libraries for the sandbox."""
     install(functools.partial(_open_in, view), patches)
-    connect = functools.partial(_connect_read_only, view)
+    connect = functools.partial(_connect_sqlite, view)
     patches.on_import({"_sqlite3": lambda module: patches.function(module, "connect", connect)})
 
 
-def _connect_read_only(view: View, original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
-    """Let a read-only URI find the warm-up's database. SQLite may be part of the interpreter, which has no hooks."""
-    if kwargs.get("uri") and isinstance(database, str) and database.startswith("file:"):
-        address = urllib.parse.urlsplit(database)
-        if address.path and re.search("mode=ro|immutable=1", address.query):
-            entry = view.find(urllib.parse.unquote(address.path, errors="surrogateescape"))
-            if entry.private:
-                database = f"file:{urllib.parse.quote(os.fsencode(entry.location))}?{address.query}"
-    return original(database, *args, **kwargs)
+def _connect_sqlite(view: View, original: Any, /, database: Any, *args: Any, **kwargs: Any) -> Any:
+    """Do what translating a writer's path leaves out. SQLite may be part of the interpreter, which has no hooks."""
+    path = os.fsdecode(database) if isinstance(database, str | bytes | os.PathLike) else ""
+    query = ""
+    if kwargs.get("uri") and path.startswith("file:"):
+        address = urllib.parse.urlsplit(path)
+        path = urllib.parse.unquote(address.path, errors="surrogateescape")
+        query = address.query
+    if not _is_local(path):
+        return original(database, *args, **kwargs)
+    entry = view.find(path)
+    if entry.private and re.search("mode=ro|immutable=1", query):
+        database = f"file:{urllib.parse.quote(os.fsencode(entry.location))}?{query}"
+    connection = original(database, *args, **kwargs)
+    if not entry.private and view.find(path).private:
+        # The copy lacks the transactions in the write-ahead log, which SQLite opens at the first statement.
+        with contextlib.suppress(FileNotFoundError):
+            view.shadow.copy(view.find(f"{entry.path}-wal"))
+    return connection
 
 
 def _open_in(view: View, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:

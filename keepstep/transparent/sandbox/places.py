@@ -68,6 +68,7 @@ class Places:
         own += [sockets, segments]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
+        _own_folders()  # now, so that a takeover does not need the run directory's storage
 
         # The lock is the oldest file, so a cleanup by age takes it before any that the script has written.
         watched = (f"{self._scratch}/lock", self.temporary_names, self.data, self.temporary)
@@ -109,10 +110,12 @@ class Places:
 def is_shared_with_job(path: str) -> bool:
     """Whether a canonical path belongs to Keepstep, the kernel or a library's cache. Needs no sandbox."""
     own, temporary, directory = _own_folders()
+    if any(paths.within(path, folder) for folder in own):
+        return True
     paths.mounts().note_use(path)
     if (parent := os.path.dirname(path)) in download_folders and parent != directory:
         return True
-    folders = (*own, *_caches(temporary, directory))
+    folders = _caches(temporary, directory)
     return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in folders)
 
 

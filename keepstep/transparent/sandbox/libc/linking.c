@@ -17,7 +17,6 @@ const char *library_path;
 
 /* In the worker, file_api.py has translated the interpreter's paths already. */
 static bool is_worker;
-static const char *const INTERPRETER[] = {"/libpython3", "/lib-dynload/", NULL};
 /* NVIDIA's libraries write only to devices, their cache and their logs. The others implement the originals. */
 static const char *const UNTOUCHED[] = {
     "/libcuda.so", "/libnvidia-", "/libnccl.so", "/libc.so", "/libdl.so", "/libpthread.so", "/librt.so",
@@ -36,6 +35,12 @@ static struct scan done;
 static bool is_among(const char *path, const char *const *parts) {
     while (*parts && !strstr(path, *parts)) parts++;
     return *parts != NULL;
+}
+
+static bool is_part_of_python(const char *path) {
+    /* A dependency of a standard module may be named lib-dynload/../../libz.so. */
+    bool is_standard_module = strstr(path, "/lib-dynload/") && !strstr(path, "/lib-dynload/../");
+    return !*path || is_standard_module || strstr(path, "/libpython3");
 }
 
 static struct hook *hook_named(const char *name) {
@@ -86,7 +91,7 @@ static void patch_table(const struct dl_phdr_info *library, long table_tag, long
     const Elf64_Sym *symbols = dynamic_table(library, DT_SYMTAB);
     const char *names = dynamic_table(library, DT_STRTAB);
     size_t count = dynamic_value(library, size_tag) / sizeof *table;
-    bool is_interpreter = is_worker && (!*library->dlpi_name || is_among(library->dlpi_name, INTERPRETER));
+    bool is_interpreter = is_worker && is_part_of_python(library->dlpi_name);
     for (size_t index = first; index < count; index++) {
         const Elf64_Sym *symbol = &symbols[ELF64_R_SYM(table[index].r_info)];
         struct hook *hook = symbol->st_name && !symbol->st_shndx ? hook_named(names + symbol->st_name) : NULL;

@@ -316,3 +316,15 @@ def test_changes_through_descriptors_and_subclasses_are_contained(site):
     """)
     assert site.files() == before
     assert (site.cwd / "log.txt").stat().st_mtime_ns == changed_ns
+
+
+def test_copy_of_a_database_has_its_write_ahead_log(site):
+    site.run("""
+        import sqlite3
+        of_rank = sqlite3.connect("runs.db")
+        of_rank.executescript("pragma journal_mode = wal; create table runs(name)")
+        sandbox.enter()
+        sandbox.reveal()
+        sqlite3.connect("runs.db").executescript("insert into runs values (1)")
+        assert not of_rank.execute("select * from runs").fetchall()
+    """)

@@ -136,6 +136,14 @@ def test_libraries_are_still_found_relative_to_their_caller(site):
     site.run("import ctypes; sandbox.enter(); assert ctypes.CDLL(f'{BASE}/loader.so').finds()")
 
 
+def test_dependency_of_a_standard_module_is_contained(site):
+    (site.base / "lib-dynload").mkdir()
+    compile_library(site.base / "library.so", '#include <stdio.h>\nvoid run(void) { remove("log.txt"); }')
+    run_contained(
+        site, "import ctypes; sandbox.enter(); ctypes.CDLL(f'{BASE}/lib-dynload/../library.so').run()"
+    )
+
+
 def test_native_code_reaches_the_real_files_after_leaving(site):
     site.write(FILES)
     site.run("""

@@ -77,7 +77,7 @@ def test_warm_up_neither_changes_nor_pins_the_files_of_a_server(site, file_serve
 
 
 def test_automounter_is_asked_only_for_what_the_job_uses(monkeypatch):
-    monkeypatch.setattr(mounts, "_mount_types", lambda: {"/": "ext4", "/net": "autofs"})
+    monkeypatch.setattr(mounts, "mount_types", lambda: {"/": "ext4", "/net": "autofs"})
     touched = []
 
     def readlink(path):
