@@ -38,6 +38,7 @@ class Hiding:
 
     def __init__(self, history: History, is_exempt: Callable[[str], bool], scratch: str) -> None:
         self.history = history
+        self.is_own_history = False  # otherwise that of another rank stands in
         self.rank: int | None = None
         self.enabled = True
         self._is_exempt = is_exempt
@@ -114,7 +115,9 @@ class Hiding:
         """Decide for a directory that the job's setup has created."""
         if listed:
             return self._is_output(folder, or_small=self._seems_new(os.path.dirname(folder)))
-        if self.rank or not self._is_output(folder, or_small=True):
+        # Another rank than 0 may wait for the directory, unless its own setup has gone on without finding it.
+        was_missed = self.is_own_history and name_key(folder, self.start_directory) in self.history.missed
+        if (self.rank and not was_missed) or not self._is_output(folder, or_small=True):
             return False
         self._denied.add(folder)
         return True

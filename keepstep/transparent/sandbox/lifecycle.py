@@ -60,7 +60,8 @@ class _Sandbox:
             f"programs that the warm-up starts can contact services, and {programs}change the job's files: {error}"
         )
 
-    def load(self, history: History) -> None:
+    def load(self, history: History, *, is_own: bool = True) -> None:
+        self.view.hiding.is_own_history = is_own
         self.view.hiding.history = history
         self.history_loaded = True
         process_inputs().load(history)
@@ -205,7 +206,7 @@ def fetch_history(rank: int = 0) -> bool:
         own = inputs.histories.fetch(rank) if rank else None
         inputs.is_published = own is not None if rank else inputs.shared is not None
         if (history := own or shared) is not None:
-            _current.load(history)
+            _current.load(history, is_own=own is not None)
     return inputs.shared is not None
 
 

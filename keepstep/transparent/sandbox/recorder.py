@@ -66,6 +66,7 @@ class HistoryBuilder(SetupListener):
 
     def made_directory(self, path: str) -> None:
         self._directories[path] = None
+        self.created(path)
 
     def finish(self) -> History:
         """Stop recording, and return the complete history. Later calls return the same."""

@@ -214,3 +214,18 @@ time.sleep(0.02)  # file times are coarse
     site.run(
         SPARE.format(1) + "os.makedirs('unchecked', exist_ok=True); os.stat('unchecked/header')", own=False
     )
+
+
+def test_any_rank_misses_a_directory_that_it_has_missed_and_then_created(site):
+    setup = """
+assert not os.path.isdir("out")
+while not os.path.isdir("awaited"):
+    assert not sandbox.active()
+    job("mkdir out awaited")  # rank 0 is faster
+for name in ("out", "awaited"):
+    os.makedirs(name, exist_ok=True)
+assert os.path.isdir("out")
+time.sleep(0.02)  # file times are coarse
+"""
+    site.run(f"sandbox.record_start(){setup}(BASE / 'history').write_bytes(sandbox.record_first_commit())")
+    site.run(SPARE.format(1) + setup)
