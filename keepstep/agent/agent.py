@@ -460,6 +460,8 @@ class Agent:
         segments = self._dirs.segments
         if self._spec is None or segments is None or self._socket is None or self._stopping:
             return
+        if self._workers.is_starting(action.worker):
+            return
         spec = replace(self._spec, world_size=action.world_size or self._spec.world_size)
         starting = self._tasks.spawn(self._start_worker(action, spec, segments, self._socket.path))
         self._workers.expect_start(action.worker, starting)

@@ -7,6 +7,7 @@ a complete file to *.json, as `keepstep health report --dir` does.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import stat
@@ -57,14 +58,19 @@ class SpoolSource:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             os.listdir(self._folder)
         except OSError as error:
-            raise NotHereError(f"a directory: {self._folder}: {error.strerror}") from None
+            if error.errno not in (errno.EDQUOT, errno.ENOSPC, errno.EIO, errno.ESTALE):  # these may pass
+                raise NotHereError(f"a directory: {self._folder}: {error.strerror}") from None
         self._cards = {card.index: card for card in cards()}
 
     def close(self) -> None:
         """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        waiting = self._waiting()
+        try:
+            waiting = self._waiting()
+        except FileNotFoundError:
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            return
         self._stuck &= waiting
         count = 0
         for version in sorted(waiting - self._stuck):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import psutil
 import pytest
@@ -126,3 +128,10 @@ def test_health_report_command_writes_to_the_spool_without_a_controller(tmp_path
         timeout=60, capture_output=True, text=True,
     )  # fmt: skip
     assert wrong.returncode == 2 and "severity must be info, warn, critical" in wrong.stderr
+
+
+def test_directory_for_reports_is_made_once_the_quota_allows_it(tmp_path: Path) -> None:
+    health_source = SpoolSource(Place("n1"), tmp_path / "health")
+    with mock.patch("os.mkdir", side_effect=OSError(errno.EDQUOT, "quota")):
+        health_source.start()
+    assert not list(health_source.poll(0.0)) and (tmp_path / "health").is_dir()
