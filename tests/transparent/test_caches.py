@@ -29,6 +29,7 @@ def entries(cache):
     ("sandbox", "arguments", "expected"),
     [
         pytest.param("auto", [], ["weights.pt", "fxgraph/"], id="graphs"),
+        pytest.param("auto", ["full"], [".arrow", ".so"], id="kernels with hooks", marks=pytest.mark.slow),
         pytest.param(
             "redirect", ["full"], [".arrow", ".so"], id="kernels and datasets", marks=pytest.mark.slow
         ),
