@@ -2,12 +2,13 @@
 
 Each part runs in a child process, so that a crash or a hang cannot affect the script. One worker of a node runs it
 while the others wait. A pass is kept in the user's cache directory. A failure may be temporary, so it counts only
-for the present job.
+for the present job. After an error of the storage, the next worker tries again.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
@@ -28,6 +29,7 @@ from keepstep.worker.process import torch_internals
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes
 _LOCK_POLL_S = 0.1
 _MAX_REASON_CHARS = 400
+_STORAGE_ERRNO = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
 _RUNNING_VARIABLE = "KEEPSTEP_IN_SELF_TEST"
 # The test must not join the job around it, or take on its settings.
 _JOB_VARIABLE_PREFIXES = ("KEEPSTEP_", "SLURM_", "PET_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE")
@@ -68,7 +70,11 @@ def _result(part: SelfTestPart) -> str | None:
         if in_job.exists():
             return in_job.read_text(encoding="utf-8") or None
         failure = _why_part_fails(part)
-        in_job.write_text(failure or "", encoding="utf-8")
+        if not any(os.strerror(number) in (failure or "") for number in _STORAGE_ERRNO):
+            try:
+                in_job.write_text(failure or "", encoding="utf-8")
+            except OSError:
+                in_job.unlink(missing_ok=True)  # an empty file would count as a pass
     if failure is None:
         with contextlib.suppress(OSError):
             passed.parent.mkdir(parents=True, exist_ok=True)
