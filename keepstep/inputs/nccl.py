@@ -25,7 +25,8 @@ def nccl_settings(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
 def nccl_file_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in NCCL's files. The user's file overrides the system's."""
     settings: dict[str, str] = {}
-    for path in filter(None, (environ.get("NCCL_CONF_FILE") or _file_in_home(environ), SYSTEM_FILE)):
+    user_file = environ.get("NCCL_CONF_FILE") or _file_in_home(environ)
+    for path in filter(None, (user_file, str(SYSTEM_FILE))):
         with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
             for name, value in re.findall(r"^(NCCL_\w+)=(.*)", file.read(_MAX_FILE_CHARS), re.MULTILINE):
                 settings.setdefault(name, value)

@@ -102,9 +102,8 @@ def try_checkpoint_directory(
     key_problem = None
     if mode and not secret:
         key_problem = f"private files get mode {mode:o}, so {directory} cannot hold the signing key. Set {SECRET_VARIABLE}"
-    elif (
-        secret or signing.KEY_FILE in names
-    ):  # a lookup before its creation could hide the key from the ranks
+    # A lookup before the key's creation could hide it from the ranks.
+    elif secret or signing.KEY_FILE in names:
         try:
             signing.signing_key(directory, environ)
         except (signing.UntrustedError, OSError) as error:

@@ -316,9 +316,8 @@ def replacing(path: Path, *, like: Path) -> Iterator[Path]:
     temporary = Path(f"{path}.{secrets.token_hex(4)}.tmp")
     try:
         temporary.touch(0o644, exist_ok=False)
-        with contextlib.suppress(
-            OSError
-        ):  # some mounts have a fixed mode, and only root may give a file away
+        # Some mounts have a fixed mode, and only root may give a file away.
+        with contextlib.suppress(OSError):
             model = like.stat()
             temporary.chmod(model.st_mode & 0o777 | 0o600)
             os.chown(temporary, model.st_uid if os.geteuid() == 0 else -1, model.st_gid)

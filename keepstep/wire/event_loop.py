@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 from keepstep import clock
 from keepstep.wire.file_thread import FileThread
@@ -28,6 +28,7 @@ MAX_THREADS_PER_FUNCTION = 16
 EXIT_WAIT_S = 5.0
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 class _DaemonThreads:
@@ -173,7 +174,7 @@ class DaemonLoop(asyncio.SelectorEventLoop):
         self._threads = _DaemonThreads()
         super().__init__(selector)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
         return self.create_task(self._threads.call(partial(func, *args)))

@@ -144,7 +144,7 @@ def test_replacement_controller_certificate_is_not_checked_by_name(
     (tmp_path / MOVED_FILE).write_bytes(
         encode(ControllerMoved(job="j", term=2, url="wss://10.0.0.2:7/agent"))
     )
-    assert moved_to(tmp_path) == Endpoint("10.0.0.2", 7, named=False)
+    assert asyncio.run(moved_to(tmp_path)) == Endpoint("10.0.0.2", 7, named=False)
 
 
 # Runs each command with one path made unreadable. The process must not have root's permission override.

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -150,7 +151,7 @@ def test_agent_connects_when_first_address_of_name_is_unresponsive(
         port = int(job.server.url.rpartition(":")[2])
         welcomed = asyncio.Event()
         connection = ControllerConnection(
-            f"ws://several:{port}/agent", lambda: HELLO, lambda welcome: welcomed.set(), lambda action: None
+            f"ws://several:{port}/agent", lambda: HELLO, lambda welcome: welcomed.set(), AsyncMock()
         )
         with black_hole("127.0.0.9", port):
             speaking = asyncio.create_task(connection.run())

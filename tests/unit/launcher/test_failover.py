@@ -57,7 +57,7 @@ def test_restarted_successor_is_told_from_a_new_one(tmp_path):
 )
 def test_agent_stays_if_another_controller_can_lead(code, has_stepped_down, followers, stop_signals, is_kept):
     job = Mock(_node_exit=None, _stop_signals=stop_signals, _embedded_agent=Mock(ended=None))
-    job._ledger.first.return_value = None
+    job._ledger.kinds_written = set()
     job.controller.replicator = Mock(has_stepped_down=has_stepped_down, quorum=Mock(followers=followers))
     head._Job._keep_agent_if_replaceable(job, code)
     assert (job._node_exit is not None) == job._embedded_agent.expect_remote_controller.called == is_kept
