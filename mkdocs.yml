@@ -72,6 +72,7 @@ nav:
       - guides/cost-estimates.md
   - Deployment:
       - deployment/sizing.md
+      - deployment/storage.md
       - deployment/multi-node.md
       - deployment/slurm.md
       - deployment/kubernetes.md

@@ -89,9 +89,8 @@ class _Spare:
         self._preparation.begin()
         self._exit_if_outdated()
         rank = self._waiter.wait(self._while_idle)
-        output.write_in_background(
-            int(os.environ["KEEPSTEP_WORKER"])
-        )  # from here on, ranks wait for this one
+        # From here on, the ranks wait for this worker, so its log must not block it.
+        output.write_in_background(int(os.environ["KEEPSTEP_WORKER"]))
         self._exit_if_damaged()
         if process_inputs().known.shared is None:
             self._exit_if_outdated()

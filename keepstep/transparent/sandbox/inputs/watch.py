@@ -105,9 +105,8 @@ class InputRounds:
                     and os.path.isabs(name)
                     and not (file.is_held or file.stamp.is_large)
                 ):
-                    others.append(
-                        name
-                    )  # mostly of the system and of caches, which must not delay the check of data
+                    # These are mostly of the system and of caches, which must not delay the check of data.
+                    others.append(name)
                 elif not check.is_stored(file) or file.kind is InputKind.CHECKPOINT:
                     own.append(name)
                 elif file.kind is InputKind.DATA or record.spawns:
@@ -162,9 +161,8 @@ class RankInputs:
         self._history: History | None = None
         self._encoded_version = -1
         self._started_ns = time.time_ns()
-        self._explained: set[str] = (
-            set()
-        )  # start checkpoints that the script saves, or that a notice has named
+        # Start checkpoints that the script saves, or that a notice has named.
+        self._explained: set[str] = set()
         self._checkpoint_paths: dict[str, str] = {}  # the canonical path of each start checkpoint
         self._stopped = threading.Event()
         self._has_committed = threading.Event()
