@@ -209,7 +209,7 @@ def _open_for_appending() -> Iterator[tuple[Any, str]]:
         with contextlib.suppress(OSError):  # closed meanwhile
             path = os.readlink(f"/proc/self/fd/{descriptor}")
             appends = descriptor > 2 and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
-            if appends and path not in logs and os.path.isfile(path) and interception.covers(path):
+            if appends and path not in logs and interception.covers(path) and os.path.isfile(path):
                 appended[descriptor] = path
     if not appended:
         return

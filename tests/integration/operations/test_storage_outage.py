@@ -38,7 +38,7 @@ print("updates missing:", round(step + model.module.weight.item()))
 """
 
 
-@pytest.mark.parametrize(("outage", "nodes"), [("quota", 1)])
+@pytest.mark.parametrize(("outage", "nodes"), [("hang", 1), ("hang", 3), ("quota", 1)])
 def test_killed_rank_is_recovered_and_its_spare_replaced(file_server, tmp_path, outage, nodes):
     client = file_server.mount("client")
     (tmp_path / "train.py").write_text(SCRIPT)
