@@ -415,8 +415,9 @@ def added_notices(monkeypatch):
 def test_large_files_are_sampled_once_the_budget_for_hashing_is_used_up(inputs, monkeypatch):
     monkeypatch.setattr(recording, "MAX_HASHED_BYTES", 2 * len(LARGE))
     monkeypatch.setattr(recording, "MAX_WELL_SAMPLED_FILES", 1)
-    read_files(inputs, {f"{number}.bin": LARGE for number in range(4)})
-    assert [file.samples for file in inputs.known.own.files.values()] == [WHOLE, WHOLE, 32, 3]
+    contents = {f"{number}.bin": LARGE for number in range(4)}
+    read_files(inputs, contents)
+    assert [inputs.known.own.files[name].samples for name in contents] == [WHOLE, WHOLE, 32, 3]
 
 
 def test_held_file_that_has_vanished_is_passed_over(inputs):
