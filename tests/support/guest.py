@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[2]
 INSTALLED = ROOT / "build" / "guest-kernel"  # by .ci/guest-kernel
 KERNEL = INSTALLED / "usr" / "bin" / "linux.uml"
 LIBRARIES = INSTALLED / "usr" / "lib" / "x86_64-linux-gnu"
+PROGRAMS = INSTALLED / "programs"  # kmod and the NFS utilities
 MEMORY_MIB = 5632
 SUCCESS = "the guest's command has succeeded"
 
@@ -37,6 +38,11 @@ hostname localhost
 cd {root} && {command} && echo "{success}"
 {python} -c 'import ctypes; ctypes.CDLL(None).reboot(0x4321FEDC)'  # power off
 """
+
+
+def is_inside() -> bool:
+    """Return whether this process runs in a guest."""
+    return "User Mode Linux" in Path("/proc/cpuinfo").read_text()
 
 
 def run_in_guest(folder: Path, command: Sequence[str], timeout_s: float) -> None:

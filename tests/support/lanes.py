@@ -22,6 +22,7 @@ PATHS = {
     "stacks": ("stacks",),
     "suites": ("suites",),
     "schedulers": ("schedulers",),
+    "nfs": ("nfs",),
     "wheel": ("wheel",),
     "cuda": ("cuda",),
     "pythons": ("environments/check_interpreter.py",),

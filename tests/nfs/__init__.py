@@ -1,0 +1,1 @@
+"""A whole job on the Linux kernel's NFS server and client, under User-Mode Linux."""
