@@ -57,6 +57,8 @@ STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops=
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
+SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
+	tests/integration/operations/test_advice.py::test_advice_under_srun
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control large_job scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard optimizations
 
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
@@ -65,7 +67,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -84,6 +86,8 @@ SHARE_15 := test-wheel
 SHARE_16 := test-python-3.12
 SHARE_17 := test-python-3.13 test-python-3.14
 SHARE_18 := test-suites
+SHARE_19 := test-newer-slurm
+SHARE_20 := test-nfs
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -100,7 +104,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
 	soak soak-gpu soak-world soak-healthy fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
-	cuda-legacy pythons torch plain gate extended newest all)
+	cuda-legacy nfs newer-slurm pythons torch plain gate extended newest all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
@@ -120,10 +124,12 @@ help:
 	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, torchtitan, Muon and 8-bit optimizers"
 	@echo "  make test-suites       the tests of PyTorch, CPython and Accelerate inside jobs"
 	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
+	@echo "  make test-nfs          a job on real NFS, under the kernel that .ci/guest-kernel downloads (root)"
 	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
 	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
 	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
 	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
+	@echo "make test-newer-slurm  the Slurm tests on Slurm 24.11 (root, Debian)"
 	@echo "make test-newest  the gate's unmodified scripts with the newest PyTorch and libraries"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
@@ -193,6 +199,19 @@ test-suites: venv
 
 test-schedulers: venv
 	$(call RUN_LANES,schedulers,schedulers,3)
+
+# The gate's cases run here too, so SUITE does not apply.
+test-newer-slurm: venv
+ifeq ($(shell grep -sx ID=debian /etc/os-release),)
+	@echo "skipped: Slurm 24.11 can be unpacked only on Debian"
+else
+	.ci/newer-slurm
+	PATH="$(abspath build/newer-slurm)/bin:$$PATH" CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest $(SLURM_TESTS) \
+	  -n 3 --durations=15 --junitxml=$(JUNIT)/newer-slurm.xml $(TEST_FLAGS)
+endif
+
+test-nfs: venv
+	$(call RUN_LANES,nfs,nfs,2)
 
 test-plain: venv
 	$(call RUN_LANES,plain,$(PLAIN_LANES),3)

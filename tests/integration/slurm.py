@@ -1,4 +1,7 @@
-"""A temporary Slurm cluster on this machine: munge, slurmctld and six slurmd nodes."""
+"""A temporary Slurm cluster on this machine: munge, slurmctld and six slurmd nodes.
+
+It is the Slurm on PATH: the installed one, or the one that .ci/newer-slurm has unpacked.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ AccountingStorageType=accounting_storage/none
 JobAcctGatherType=jobacct_gather/none
 JobRequeue=1
 GresTypes=gpu
-NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 Gres=gpu:{gpu_type}:{gpus} State=UNKNOWN
+NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 Gres=gpu:{gpu_type}:{gpus} Features=fast,large State=UNKNOWN
 PartitionName=train Nodes=n[1-{nodes}] Default=YES MaxTime=INFINITE State=UP PriorityTier=100
 PartitionName=scav Nodes=n[1-{nodes}] MaxTime=INFINITE State=UP PriorityTier=1
 """
@@ -62,6 +65,18 @@ def missing() -> str:
     if absent:
         return f"missing {', '.join(absent)} (Debian: slurmctld slurmd slurm-client munge)"
     return "" if os.geteuid() == 0 else "starting Slurm requires root"
+
+
+def unpacked_slurm() -> Path | None:
+    """Return the directory of the Slurm on PATH if it is unpacked, in which case its built-in paths are wrong."""
+    top = Path(shutil.which("slurmd") or "/usr/sbin/slurmd").parents[1]
+    return top if (top / "plugins").is_dir() else None
+
+
+def slurmd_command(node: str, *options: str) -> list[str]:
+    if top := unpacked_slurm():
+        options += ("-d", str(top / "bin" / "slurmstepd"))
+    return ["slurmd", "-D", *options, "-N", node]
 
 
 @dataclass(frozen=True)
@@ -106,12 +121,13 @@ def _reserve_ports(lock: socket.socket) -> int:
 
 
 @contextlib.contextmanager
-def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Slurm]:
+def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2, topology: str = "") -> Iterator[Slurm]:
     """Yield a cluster with all nodes idle. Cancel its jobs and stop its daemons on exit.
 
     Args:
         extra: Further lines of slurm.conf.
         kill_wait_s: The time between SIGTERM and SIGKILL when a job ends.
+        topology: The text of topology.conf.
     """
     folder.mkdir(parents=True)
     folder.chmod(0o755)
@@ -130,10 +146,15 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
         gpu_type=GPU_TYPE,
         kill_wait_s=kill_wait_s,
     )
+    if top := unpacked_slurm():
+        text += f"PluginDir={top}/plugins\n"
+        (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
     (folder / "slurm.conf").write_text(f"{text}{extra}\n")
     for number in range(GPUS):
         (folder / f"gpu{number}").symlink_to(("/dev/null", "/dev/zero")[number])
     (folder / "gres.conf").write_text(f"Name=gpu Type={GPU_TYPE} File={folder}/gpu[0-{GPUS - 1}]\n")
+    if topology:
+        (folder / "topology.conf").write_text(topology)
     (folder / "state").mkdir()
     key = folder / "munge.key"
     key.write_bytes(os.urandom(1024))
@@ -143,7 +164,7 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
         ["munged", "--foreground", "--force", f"--key-file={key}", f"--socket={folder}/munge.socket",
          f"--pid-file={folder}/munged.pid", f"--log-file={folder}/munged.log", f"--seed-file={folder}/munged.seed"],
         ["slurmctld", "-D", "-c"],
-        *(["slurmd", "-D", "-N", f"n{number}"] for number in range(1, NODES + 1)),
+        *(slurmd_command(f"n{number}") for number in range(1, NODES + 1)),
     ]  # fmt: skip
     try:
         with (folder / "daemons.out").open("w") as out:

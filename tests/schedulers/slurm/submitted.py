@@ -22,7 +22,7 @@ from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
 from tests.integration.jobs import DDP, SCRIPT, FinishedJob
 from tests.integration.nodes import permit
-from tests.integration.slurm import Slurm
+from tests.integration.slurm import Slurm, slurmd_command
 from tests.support.processes import cut_power
 from tests.support.waiting import wait_until
 
@@ -202,7 +202,7 @@ def repair(lab: Slurm, node: str) -> None:
     """Boot a node that is powered off and down. Slurm then returns it to service."""
     lab.daemons[node].wait()
     lab.daemons[node] = subprocess.Popen(
-        ["slurmd", "-D", "-b", "-N", node],
+        slurmd_command(node, "-b"),
         env=lab.environment,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.job import request
-from tests.integration.slurm import GPU_TYPE, GPUS, NODES, Slurm
+from tests.integration.slurm import GPU_TYPE, GPUS, NODES, Slurm, slurm, unpacked_slurm
 from tests.schedulers.slurm.submitted import WAIT_S, Submitted, mark_down, processes_on, submit
 
 pytestmark = [pytest.mark.root, pytest.mark.integration, pytest.mark.timeout(900)]
@@ -123,6 +123,39 @@ def test_queued_replacement_is_withdrawn_when_not_needed_and_when_the_job_is_can
     lab.run("scancel", job.id)
     assert job.wait_for_end() == "CANCELLED"
     assert job.field("Restarts") == "0"
+
+
+def assert_gets_a_replacement(lab: Slurm, folder: Path, option: str) -> None:
+    job = Submitted.start(lab, folder, "--spare-nodes", "1", f"--sbatch={option}", "train.py")
+    wait_for_ranks(job, 0, 1)
+    job.wait_for(lambda: len(job.status().get("nodes", ())) == 2, "the spare node")
+    [spare] = {row["node"] for row in job.status()["nodes"]} - {job.field("BatchHost")}
+    request(job.run, "/api/drains", {"node": spare})
+    job.wait_for(
+        lambda: any(job.replacements().values()) or "cannot replenish" in job.output(), "a replacement"
+    )
+    assert "cannot replenish" not in job.output()
+    (folder / "exit").touch()
+    assert job.wait_for_end() == "COMPLETED", job.output()
+
+
+def test_job_that_counts_features_gets_a_replacement(lab: Slurm, folder: Path) -> None:
+    assert_gets_a_replacement(lab, folder, "--constraint=[fast*1&large*1]")
+
+
+@pytest.mark.skipif(not unpacked_slurm(), reason="Slurm 22.05 has no segments: run make test-newer-slurm")
+def test_job_with_segments_gets_a_replacement(tmp_path: Path, folder: Path) -> None:
+    blocks = "BlockName=a Nodes=n[1-3]\nBlockName=b Nodes=n[4-6]\nBlockSizes=3\n"
+    with slurm(tmp_path / "slurm", "TopologyPlugin=topology/block", topology=blocks) as lab:
+        assert_gets_a_replacement(lab, folder, "--segment=2")
+
+
+def test_job_stays_queued_if_one_of_its_partitions_allows_it(lab: Slurm, folder: Path) -> None:
+    lab.run("sbatch", f"--nodes={NODES}", "--exclusive", "--output=/dev/null", "--wrap", "sleep 600")
+    for partitions in ("spot,train", "train,spot"):
+        job = Submitted.start(lab, folder, "--partition", partitions, "--time", "2h", "train.py")
+        assert job.field("JobState") == "PENDING"
+        lab.run("scancel", job.id)
 
 
 def test_rejected_job_gives_one_error_and_leaves_nothing(lab: Slurm, folder: Path) -> None:
