@@ -200,6 +200,7 @@ class DaemonLoop(asyncio.SelectorEventLoop):
                 self._next_tick.cancel()
 
     def _tick(self) -> None:
-        clock.tick()
         # The agent's pollers also wake at multiples of their intervals, so they share this wakeup.
         self._next_tick = self.call_later(clock.TICK_S - time.monotonic() % clock.TICK_S, self._tick)
+        # This comes last. Otherwise a pause in between would put the next tick beyond the time at which the clock stops.
+        clock.tick()
