@@ -42,6 +42,8 @@ LOCAL = re.compile(
     r"SLURMD_.*|SLURM_(TASK_PID|TOPOLOGY_.*|SRUN_.*|LAUNCH_.*|STEP_LAUNCHER_PORT|CPU_BIND.*|(JOB|STEP)_GPUS"
     r"|DISTRIBUTION|UMASK)"
 )
+# Newer Slurm sets these. Like the ID, they differ from the plain job's, but must be the same on every node.
+TIMES = ("SLURM_JOB_START_TIME", "SLURM_JOB_END_TIME")
 KEEPSTEP = f"{sys.executable} -m keepstep run"
 
 
@@ -79,6 +81,7 @@ def check_processes(job: Submitted, plain: list[dict[str, Any]], ranks_per_node:
             "SLURM_JOB_ID": job.id,
             "SLURM_JOBID": job.id,
         }
+        expected |= {name: processes[0][name] for name in TIMES if name in expected}
         names = [name for name in expected if not LOCAL.fullmatch(name)]
         assert {name: seen.get(name) for name in names} == {name: expected[name] for name in names}
     return {seen["SLURMD_NODENAME"] for seen in processes}
