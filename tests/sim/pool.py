@@ -64,7 +64,7 @@ class Slurm:
         self.excluded = {}  # by unfinished job
         self.submitted = 0
 
-    def submit(self, script, options):
+    def submit(self, script, options, *, unset_variables=()):
         lists = (option.removeprefix("--exclude=") for option in options if option.startswith("--exclude="))
         excluded = set(next(lists, "").split(","))
         if excluded.issuperset(self.pool.machines):
