@@ -19,7 +19,7 @@ runpy.run_module("keepstep.worker.forkserver", run_name="__main__")
 
 @pytest.mark.slow
 def test_refused_prctl_is_reported_before_the_imports():
-    server = ForkServer([sys.executable, "-c", REFUSED], ["no_such_module"], dict(os.environ))
+    server = asyncio.run(ForkServer.start([sys.executable, "-c", REFUSED], ["no_such_module"], os.environ))
     try:
         assert "PR_SET_MM_MAP" in asyncio.run(server.ready())
     finally:
