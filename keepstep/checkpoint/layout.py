@@ -7,6 +7,7 @@ import errno
 import os
 import re
 import secrets
+from io import BufferedWriter
 from pathlib import Path
 
 MANIFEST = "manifest.json"
@@ -123,9 +124,14 @@ def remove(path: Path) -> None:
                 _marker(path).touch()
 
 
+def open_private(path: Path) -> BufferedWriter:
+    """Open a new file with mode 600. Raises OSError."""
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
 def create_private(path: Path, data: bytes) -> None:
     """Write a new file durably, with mode 600. Raises OSError."""
-    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    with open_private(path) as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())

@@ -167,7 +167,7 @@ class _PartWriter:
     def _write_blobs(self) -> dict[str, data_files.Range]:
         path, ranges = self._path / layout.state_file(self._part.rank), {}
         # Private, because a transparent-mode snapshot may include the script's credentials.
-        with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        with layout.open_private(path) as file:
             self.created.append(path)
             stream = data_files.ChecksumStream(file)
             for name, blob in self._part.blobs.items():

@@ -18,7 +18,7 @@ LOCAL_TYPES = frozenset(
     {"btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "overlay", "squashfs", "xfs", "zfs"}
     | {"devtmpfs", "fuse.fuse-overlayfs", "proc", "ramfs", "rootfs", "sysfs", "tmpfs"}
 )
-_MAX_LINKS = 40
+MAX_LINKS = 40  # the most symbolic links that Linux follows in one path
 _REMEMBERED_DIRECTORIES = 4096
 
 
@@ -54,7 +54,7 @@ class MountGuard:
         pending = path.split("/")[::-1]
         current = "/"
         links = 0
-        while pending and links <= _MAX_LINKS:
+        while pending and links <= MAX_LINKS:
             child = os.path.normpath(os.path.join(current, pending.pop()))
             if self._may_be_remote(child) and child not in self.used:
                 if not uses:

@@ -21,6 +21,7 @@ import traceback
 from collections.abc import Callable
 
 from keepstep.inputs.cache_paths import is_cache
+from keepstep.inputs.mounts import MAX_LINKS
 from keepstep.transparent.journal import storage
 from keepstep.transparent.journal.operations import (
     APPENDS,
@@ -40,7 +41,6 @@ from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
 
 MAX_MARKER_BYTES = 256
-_MAX_LINKS = 40
 _PAGE_BYTES = 4096
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
@@ -145,7 +145,7 @@ class FileReplay:
 
     def resolve(self, path: str) -> str:
         """Follow `path` as long as it was a symbolic link."""
-        for _ in range(_MAX_LINKS):
+        for _ in range(MAX_LINKS):
             state = self._past.fate(path).state
             if state is None or not stat.S_ISLNK(state.mode) or state.contents is None:
                 return path

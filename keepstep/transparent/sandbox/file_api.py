@@ -19,7 +19,8 @@ from typing import Any
 from keepstep.patching.patches import Handler, Patches
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.shadow import ShadowEntry
-from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
+from keepstep.transparent.sandbox.view import View
+from keepstep.worker.process.setup_recorder import WRITE_FLAGS
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
 _METADATA = ("chmod", "chown", "utime", "setxattr", "removexattr")

@@ -12,6 +12,7 @@ import stat
 import time
 from typing import NamedTuple
 
+from keepstep.inputs.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.originals import posix
 
@@ -19,7 +20,6 @@ from keepstep.transparent.sandbox.originals import posix
 MARKERS = ".keepstep-deleted-"
 # Starts the target of a link that stands for a renamed real file, which is too costly to copy.
 ALIAS = "/././."
-MAX_LINKS = 40
 _MAX_LISTED = 1000
 
 

@@ -21,8 +21,8 @@ from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.shadow import Shadow, ShadowEntry
+from keepstep.worker.process.setup_recorder import WRITE_FLAGS
 
-WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _MAX_CHECKED_ENTRIES = 1000
 
 

@@ -18,7 +18,7 @@ from keepstep.patching.builtin_functions import unredirected
 from keepstep.patching.patches import Patches
 from keepstep.worker.process import mode
 
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class SetupListener:
@@ -79,7 +79,7 @@ class SetupRecorder:
 
     def call_native(self, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
         """Watch a call of native code that opens `path`."""
-        writes = bool(flags & _WRITE_FLAGS)
+        writes = bool(flags & WRITE_FLAGS)
         for listener, absolute in self._recipients(path):
             listener.opened(absolute, writes=writes)
             if writes:
@@ -132,7 +132,7 @@ class SetupRecorder:
 
     def _os_open(self, original: Any, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
         for listener, absolute in self._recipients(path, kwargs.get("dir_fd")):
-            listener.opened(absolute, writes=bool(flags & _WRITE_FLAGS))
+            listener.opened(absolute, writes=bool(flags & WRITE_FLAGS))
         if not flags & os.O_CREAT:
             return self._look(original, path, flags, *args, **kwargs)
         self._note_creation(path, kwargs.get("dir_fd"))

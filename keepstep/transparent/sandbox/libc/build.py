@@ -10,6 +10,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from keepstep.inputs.mounts import MAX_LINKS
 from keepstep.transparent.sandbox import kernel, paths, shadow, syscalls
 
 #: Where the shared state starts in the file that holds the library.
@@ -25,7 +26,7 @@ _FLAGS = (
     *("-fvisibility=hidden", "-U_FORTIFY_SOURCE", "-Wl,-z,now", "-pipe"),
     f'-DMARKERS="{shadow.MARKERS}"',
     f'-DALIAS="{shadow.ALIAS}"',
-    f"-DMAX_LINKS={shadow.MAX_LINKS}",
+    f"-DMAX_LINKS={MAX_LINKS}",
     f"-DRESERVED_BYTES={paths.RESERVED_BYTES}",
     f"-DUNFILTERED={kernel.UNFILTERED}",
     f"-DFILTER_PROBE={kernel.FILTER_PROBE}",
