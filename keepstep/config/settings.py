@@ -383,11 +383,12 @@ SETTINGS = (
         name="redundancy",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
-        parse=parsers.one_of("auto", "mirror", "off"),
+        parse=parsers.one_of("auto", "local", "mirror", "off"),
         metavar="MODE",
         default_text=WORKER_DEFAULTS.redundancy,
-        description="Which ranks are mirrored into host memory: mirror (all), off, or auto (those whose state "
-        "has no replica on another node, if memory allows).",
+        description="Which ranks are mirrored into host memory: mirror (all), off, auto (those whose state "
+        "has no replica on another node, if memory allows), or local (the same ranks, each on its own node, "
+        "which needs no network but does not cover a lost host).",
         failover=True,
         worker_field="redundancy",
     ),

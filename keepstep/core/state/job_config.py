@@ -63,7 +63,7 @@ class JobConfig:
         origin: How the job was started.
         add_node_advice: How this job gets another node, as a clause for messages.
         exclusions_dir: The record of excluded machines; empty if the job keeps none.
-        redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
+        redundancy: Which ranks are mirrored: "mirror" (all), "off", "auto" or "local" (see `protection.mirrors`).
         policy: The health policy.
         checkpoints: None if the job saves no checkpoints.
         signal_gather_s: How long a stop signal to some ranks waits for the others to receive one too.
@@ -181,7 +181,7 @@ class JobConfig:
             raise ValueError(f"min_nodes must be below nodes, with ranks_per_node set, not {self.min_nodes}")
         if self.replace_unit not in ("auto", "rank", "node"):
             raise ValueError(f"replace_unit must be auto, rank or node, not {self.replace_unit!r}")
-        if self.redundancy not in ("auto", "mirror", "off"):
-            raise ValueError(f"redundancy must be auto, mirror or off, not {self.redundancy!r}")
+        if self.redundancy not in ("auto", "local", "mirror", "off"):
+            raise ValueError(f"redundancy must be auto, local, mirror or off, not {self.redundancy!r}")
         if self.wait_log_interval_s == 0:
             raise ValueError("wait_log_interval_s must be above 0")

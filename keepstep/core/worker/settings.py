@@ -38,7 +38,7 @@ class WorkerSettings:
     hang_timeout_s: float | None = None
     timeouts: Mapping[str, float] = field(default_factory=dict)
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
-    redundancy: Literal["auto", "mirror", "off"] = "auto"
+    redundancy: Literal["auto", "local", "mirror", "off"] = "auto"
     on_nan: Literal["warn", "retry"] = "warn"
     checkpoints: CheckpointSpec | None = None
 

@@ -15,7 +15,7 @@ _DIGESTS = "replicas/digest/"
 _DERIVE_S_PER_RANK = 0.25  # if all tables differ, one rank compares each tensor of each rank
 # Trained state that differs between ranks (experts) is mirrored above this share of all trained state. A record
 # is inexact if the rank dies during its update, but a mirror also holds everything that has a replica.
-_MIRRORED_SHARE = {"off": 1.0, "auto": 1 / 8, "mirror": 0.0}
+_MIRRORED_SHARE = {"off": 1.0, "auto": 1 / 8, "local": 1 / 8, "mirror": 0.0}
 
 
 class ReplicaSets:

@@ -2,6 +2,7 @@
 
 With `--redundancy auto` a rank is mirrored if the mirror would survive a failure that no replica survives: it has
 no replica, its replicas share its node and another node exists, or it reports state that they lack.
+`--redundancy local` mirrors the same ranks, each on its own node.
 Agents decide whether their memory allows one. A failed mirror is logged and never stops training.
 """
 
@@ -33,7 +34,13 @@ LOGGED_GROWTH = 1.2  # of traffic; only later steps show what the script changes
 def decision_pending(state: JobState) -> bool:
     """Return whether the ranks must describe their state before mirrors can be chosen."""
     config = state.config
-    return config.redundancy == "auto" and not config.observe and not state.protection.replicas.complete
+    selective = config.redundancy in ("auto", "local")
+    return selective and not config.observe and not state.protection.replicas.complete
+
+
+def prefers_own_node(state: JobState, rank: int) -> bool:
+    """Return whether a rank's mirror belongs in its own agent. Add the rank to `review` when this changes."""
+    return state.config.redundancy == "local"
 
 
 def mirror_helps(nodes: Iterable[str], *, several_nodes: bool) -> bool:
@@ -255,6 +262,11 @@ def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePi
         return ""
     own, usable = _node_of(state, rank), state.peer_directory.peers()
     valid = mirror.node in usable and mirror.node not in mirror.refused_by
+    if prefers_own_node(state, rank) and own not in mirror.refused_by:
+        if own in usable:
+            return own
+        if mirror.node == own:  # the rank is vacant, and is reviewed when it has a worker again
+            return own
     if valid and mirror.node != own and not _should_leave(state, rank, mirror.node, now_s):
         return mirror.node
     # Nodes are usually alike, so after a few refusals another one is only tried when the set of nodes changes.
