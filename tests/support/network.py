@@ -122,6 +122,11 @@ class Network(Namespaces):
         self.add(CONTROLLER)
         return self.controller_on(CONTROLLER)
 
+    def limit(self, name: str, mbit_s: float) -> None:
+        """Limit the rate at which this host sends to the others."""
+        shaper = f"tbf rate {mbit_s}mbit burst 256k latency 20ms"
+        run_tool(*f"tc -n {self.space(name)} qdisc replace dev eth0 root {shaper}".split())
+
     def drop_from(self, name: str) -> None:
         """Drop packets from this host. It can still receive."""
         self._port(name, "learning off locked on")
