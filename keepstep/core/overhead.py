@@ -1,4 +1,4 @@
-"""Keepstep's own time in a run of steps, as a rank, a node and the controller add it up."""
+"""The definition of overhead, and Keepstep's own time in a run of steps as ranks, nodes and the controller add it up."""
 
 from __future__ import annotations
 
@@ -6,6 +6,28 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from keepstep.core.message import message
+
+# Sections that overlap can add up to the whole step, which leaves no time to compare them with.
+OVERHEAD_CEILING = 100.0
+
+
+def overhead_of(*, added_s: float, total_s: float) -> float:
+    """Return the time that Keepstep has added, as a fraction of the time without it.
+
+    A step of 4.2 s instead of 1 s gives 3.2, which is shown as 320%. `total_s` includes `added_s`.
+    The result is at most `OVERHEAD_CEILING`.
+    """
+    if added_s <= 0:
+        return 0.0
+    plain_s = total_s - added_s
+    return added_s / plain_s if added_s < OVERHEAD_CEILING * plain_s else OVERHEAD_CEILING
+
+
+def format_overhead(overhead: float) -> str:
+    """Format a result of `overhead_of`, such as 0.5% or 320%."""
+    if overhead >= OVERHEAD_CEILING:
+        return f"over {OVERHEAD_CEILING:,.0%}"
+    return f"{overhead:.1%}" if overhead < 1 else f"{overhead:,.0%}"
 
 
 @message("OverheadTimed")
