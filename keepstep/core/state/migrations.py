@@ -80,6 +80,8 @@ class Migrations:
     by_rank: dict[int, Migration] = field(default_factory=dict)
     draining: dict[str, str] = field(default_factory=dict)  # node -> reason
     leaving: set[str] = field(default_factory=set)  # drained because their agents are shutting down
+    evacuations_due_s: dict[str, float] = field(default_factory=dict)  # when each node joins `evacuated`
+    evacuated: set[str] = field(default_factory=set)  # shutting down, so that even local mirrors must leave
     by_policy: set[str] = field(default_factory=set)  # drained by the health policy
     retired: set[int] = field(default_factory=set)
     pending: bool = False  # the newest generation is planned, and no worker is known to have entered it

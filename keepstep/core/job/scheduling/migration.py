@@ -152,6 +152,9 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
 
 def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
     """Drain a node that is shutting down, until it has left or rejoined."""
+    if event.node in state.members.slots:
+        # If all nodes get the signal, moving their mirrors would only delay the last save.
+        state.moves.evacuations_due_s.setdefault(event.node, now_s + state.config.signal_gather_s)
     if why_reject_drain(state, event.node) is None:
         state.moves.leaving.add(event.node)
         reason = f"{LEAVING_REASON} ({event.reason})"
@@ -160,6 +163,10 @@ def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> Non
 
 def end_leave_drain(state: JobState, node: str) -> None:
     """End the drain that a node's agent requested, because that agent has exited or been replaced."""
+    state.moves.evacuations_due_s.pop(node, None)
+    if node in state.moves.evacuated:
+        state.moves.evacuated.discard(node)
+        state.mirrors.review_all()
     if node in state.moves.leaving:
         state.moves.leaving.discard(node)
         state.moves.draining.pop(node, None)
@@ -316,6 +323,7 @@ def advance_migrations(state: JobState, now_s: float) -> None:
     report.
     """
     migrations = state.moves
+    _evacuate_mirrors(state, now_s)
     if migrations.pending:
         if migrations.switch_until_s is not None and now_s >= migrations.switch_until_s:
             _switch_timed_out(state, now_s)
@@ -349,6 +357,15 @@ def advance_migrations(state: JobState, now_s: float) -> None:
         _switch(state, ready, now_s)
 
 
+def _evacuate_mirrors(state: JobState, now_s: float) -> None:
+    """Move all mirrors off the nodes that shut down, which may happen before their ranks have migrated."""
+    migrations = state.moves
+    for node in [node for node, due_s in migrations.evacuations_due_s.items() if now_s >= due_s]:
+        del migrations.evacuations_due_s[node]
+        migrations.evacuated.add(node)
+        state.mirrors.review_all()
+
+
 def _switch_timed_out(state: JobState, now_s: float) -> None:
     """Force the switch, except in transparent mode, where source and target would both run the segment."""
     migrations, newest = state.moves, state.newest
@@ -372,7 +389,8 @@ def _switch_timed_out(state: JobState, now_s: float) -> None:
 
 def migration_deadlines(state: JobState) -> list[float | None]:
     """Return when `advance_migrations` must run even if no event arrives."""
-    return [state.moves.switch_until_s if state.moves.pending else None]
+    migrations = state.moves
+    return [migrations.switch_until_s if migrations.pending else None, *migrations.evacuations_due_s.values()]
 
 
 def force_switch(state: JobState, why: str) -> None:
