@@ -259,6 +259,15 @@ tests:
         exp_samples:
           - {labels: '{alertname="KeepstepLedgerSlow", instance="c:1"}', value: 1}
           - {labels: '{alertname="KeepstepGateSlow", instance="a:1"}', value: 1}
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KeepstepGateSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "a:1", job: keepstep}
+            exp_annotations:
+              summary: "The commit barrier adds over 11% to the steps of even the slowest rank of a node"
+              description: "a:1: it adds 17.65% to each step."
+              runbook_url: docs/operations.md#alert-gate-slow
 
   - interval: 1m
     input_series:

@@ -170,13 +170,13 @@ groups:
           runbook_url: docs/operations.md#alert-ledger-slow
 
       - alert: KeepstepGateSlow
-        expr: min by (instance, job) (rate(keepstep_worker_gate_seconds_sum{rank!=""}[5m]) / rate(keepstep_worker_step_seconds_sum{rank!=""}[5m])) > 0.1
+        expr: min by (instance, job) (rate(keepstep_worker_gate_seconds_sum{rank!=""}[5m]) / clamp_min(rate(keepstep_worker_step_seconds_sum{rank!=""}[5m]) - rate(keepstep_worker_gate_seconds_sum{rank!=""}[5m]), 0)) > 1 / 9
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "Even the slowest rank of a node spends a tenth of each step in the commit barrier"
-          description: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of each step."
+          summary: "The commit barrier adds over 11% to the steps of even the slowest rank of a node"
+          description: "{{ $labels.instance }}: it adds {{ $value | humanizePercentage }} to each step."
           runbook_url: docs/operations.md#alert-gate-slow
 
       - alert: KeepstepWebhookDropped

@@ -233,14 +233,22 @@ class JobMetrics:
             buckets=buckets,
             sum_value=counters.step_seconds,
         )
+        added = GaugeMetricFamily(
+            "keepstep_overhead_added_ratio",
+            "Time that Keepstep has added since the controller started, relative to the steps without it. "
+            "The causes add up to the overhead.",
+            labels=["cause"],
+        )
         shares = GaugeMetricFamily(
             "keepstep_overhead_ratio",
-            "Keepstep's share of the step time since the controller started, for each cause.",
+            "Keepstep's share of the slowed steps since the controller started, from 0 to 1.",
             labels=["cause"],
         )
         if (overhead := self._overhead()) is not None:
             for cause, share in overhead["by_cause"].items():
                 shares.add_metric([cause], share)
+                added.add_metric([cause], overhead["added_by_cause"][cause])
+        yield added
         yield shares
 
     def _controller_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:

@@ -1,4 +1,4 @@
-"""Combines the nodes' measurements into Keepstep's share of the job's step time. No decision depends on it.
+"""Combines the nodes' measurements into the job's overhead. No decision depends on it.
 
 Ranks wait for each other in every step. They all take their snapshots and write their mirrors at once, so the job
 is delayed by the rank that needs longest. A drill pauses one rank at a time, so the pauses of all ranks add up.
@@ -10,18 +10,19 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from keepstep.core.overhead import OverheadTimed
+from keepstep.core.overhead import OverheadTimed, format_overhead, with_added_time
 from keepstep.core.state.launch import TRANSPARENT
 
 # The costliest node is chosen anew for each window, because ranks move. A window needs both of these.
 WINDOW_STEPS, WINDOW_S = 10, 10.0
-ADVICE_SHARE, ADVICE_STEP_S = 0.05, 0.2
+ADVICE_OVERHEAD = 0.05
+ADVICE_STEP_S = 0.2
 # The first drills come at the start, so their share of a younger job says nothing about their cost.
 DRILL_ADVICE_AFTER_S = 3600.0
 
 _FOR_MIRRORS = (
     "mirrors. Give each shard a replica on another node (HSDP), which --redundancy auto does not mirror, "
-    "or rely on checkpoints with --redundancy off"
+    "keep mirrors off the network with --redundancy local, or rely on checkpoints with --redundancy off"
 )
 _FOR_DRILLS = "drills. Raise --drill-interval"
 _FOR_COLLECTIVES = "collectives. Issue fewer and larger ones, as with larger microbatches or buckets"
@@ -66,14 +67,16 @@ class JobOverhead:
         total = self._closed + OverheadTimed.of_concurrent(self._window.values())
         if not total.steps:
             return None
-        return {
+        measured = {
             "share": total.share,
             "by_cause": {
                 cause: min(1.0, time_s / total.steps_s) for cause, time_s in total.by_cause_s.items()
             },
             "step_s": total.steps_s / total.steps,
+            "steps": total.steps,
             "advice": self._advice(total),
         }
+        return with_added_time(measured)
 
     def _close_window(self) -> None:
         latest = OverheadTimed.of_concurrent(self._window.values())
@@ -87,13 +90,14 @@ class JobOverhead:
             self._log_line(str(self._advice(self._closed)), "warning")
 
     def _choose_remedy(self, latest: OverheadTimed) -> str | None:
-        """Name the main cause and a cheaper set-up, if the whole job's share is high and the latest one is too."""
+        """Name the main cause and a cheaper set-up, if the whole job's overhead is high and the latest one is too."""
         total = self._closed
         if total.steps_s < DRILL_ADVICE_AFTER_S:
             total = replace(total, drill_s=0.0)
         # Most windows have no drill, so each is charged with the average.
         latest = replace(latest, drill_s=total.drill_s * latest.steps_s / total.steps_s)
-        if min(total.share, latest.share) <= ADVICE_SHARE or total.steps_s / total.steps <= ADVICE_STEP_S:
+        is_low = min(total.overhead, latest.overhead) <= ADVICE_OVERHEAD
+        if is_low or total.steps_s / total.steps <= ADVICE_STEP_S:
             return None
         if total.drill_s > max(total.snapshot_s, total.mirror_s, total.collective_s):
             return _FOR_DRILLS
@@ -106,4 +110,4 @@ class JobOverhead:
     def _advice(self, total: OverheadTimed) -> str | None:
         if self._remedy is None:
             return None
-        return f"Keepstep takes {total.share:.1%} of the step time, mostly for {self._remedy}"
+        return f"Keepstep adds {format_overhead(total.overhead)} to the step time, mostly for {self._remedy}"

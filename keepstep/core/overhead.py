@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import Any
 
 from keepstep.core.message import message
 
@@ -28,6 +29,18 @@ def format_overhead(overhead: float) -> str:
     if overhead >= OVERHEAD_CEILING:
         return f"over {OVERHEAD_CEILING:,.0%}"
     return f"{overhead:.1%}" if overhead < 1 else f"{overhead:,.0%}"
+
+
+def with_added_time(measured: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the status's `overhead` with `added` and `added_by_cause`, which follow `overhead_of`.
+
+    Ledgers and controllers of earlier releases give only the shares of the slowed step.
+    """
+    added = overhead_of(added_s=measured["share"], total_s=1.0)
+    shares = measured["by_cause"]
+    scale = added / (sum(shares.values()) or 1.0)
+    by_cause = {cause: share * scale for cause, share in shares.items()}
+    return {**measured, "added": added, "added_by_cause": by_cause}
 
 
 @message("OverheadTimed")
@@ -68,8 +81,12 @@ class OverheadTimed:
 
     @property
     def share(self) -> float:
-        """Keepstep's share of the time. Requires a step."""
+        """Keepstep's share of the slowed steps. Requires a step."""
         return min(1.0, sum(self.by_cause_s.values()) / self.steps_s)
+
+    @property
+    def overhead(self) -> float:
+        return overhead_of(added_s=sum(self.by_cause_s.values()), total_s=self.steps_s)
 
     def __add__(self, other: OverheadTimed) -> OverheadTimed:
         return self._plus(other, sign=1)

@@ -10,6 +10,7 @@ from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
 from keepstep.client.views.status import overhead_causes, shown_state
+from keepstep.core.overhead import format_overhead, with_added_time
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.text import counted
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
@@ -78,7 +79,8 @@ def headline(stats: RunStats) -> list[tuple[str, str, str]]:
             ("other stalls", str(others), f"cost {seconds(stats.lost_otherwise_s)}"),
         ]
     if overhead := stats.status.get("overhead"):
-        found.append(("overhead", f"{overhead['share']:.1%}", overhead_causes(overhead)))
+        added = format_overhead(with_added_time(overhead)["added"])
+        found.append(("overhead", added, overhead_causes(overhead)))
     return found
 
 

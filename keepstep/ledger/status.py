@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep import clock
+from keepstep.core.overhead import with_added_time
 from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.state.spares import UNAVAILABLE
@@ -240,7 +241,7 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         else None,
         "notices": verification.notices,
         "checkpoints": checkpoints.body(job["checkpoint_dir"]) if "checkpoint_dir" in job else None,
-        "overhead": end.get("overhead"),
+        "overhead": with_added_time(end["overhead"]) if end.get("overhead") else None,
         "exit_code": exit_code,
         "reason": end.get("reason"),
         "outcome": _outcome(exit_code, stopped=end.get("by") == "stop"),

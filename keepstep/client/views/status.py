@@ -19,6 +19,7 @@ from keepstep.core.origin import (
     JobOrigin,
     slurm_resume_advice,
 )
+from keepstep.core.overhead import format_overhead, with_added_time
 from keepstep.core.state.spares import UNAVAILABLE
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import labeled_phases
@@ -78,20 +79,26 @@ def directory_lines(status: Mapping[str, Any]) -> list[str]:
 
 
 def overhead_lines(overhead: Mapping[str, Any] | None) -> list[str]:
-    """Describe Keepstep's share of the step time, with advice if it is high. Empty if no step was measured."""
+    """Describe what Keepstep adds to a step, with advice if that is much. Empty if no step was measured."""
     if overhead is None:
         return []
-    step = f"{1000 * overhead['step_s']:.1f} ms" if overhead["step_s"] < 1 else f"{overhead['step_s']:.2f} s"
-    line = f"overhead: {overhead['share']:.1%} of a {step} step"
+    added = format_overhead(with_added_time(overhead)["added"])
+    step_s = overhead["step_s"]
+    plain_s = step_s * (1 - overhead["share"])
+    line = f"overhead: {added}, a step takes {_step_time(step_s)} instead of {_step_time(plain_s)}"
     if causes := overhead_causes(overhead):
         line += f" ({causes})"
     return [line, overhead["advice"]] if overhead["advice"] else [line]
 
 
+def _step_time(step_s: float) -> str:
+    return f"{1000 * step_s:.1f} ms" if round(step_s, 4) < 1 else f"{step_s:.2f} s"
+
+
 def overhead_causes(overhead: Mapping[str, Any]) -> str:
     """List the causes that have taken any time, the largest first: "snapshots 1.2%, drills 0.1%"."""
-    shares = sorted(overhead["by_cause"].items(), key=lambda item: -item[1])
-    return ", ".join(f"{cause}s {share:.1%}" for cause, share in shares if share)
+    parts = sorted(with_added_time(overhead)["added_by_cause"].items(), key=lambda item: -item[1])
+    return ", ".join(f"{cause}s {format_overhead(added)}" for cause, added in parts if added)
 
 
 def draw_table(status: Mapping[str, Any] | None) -> RenderableType:

@@ -136,6 +136,7 @@ def test_prometheus_scrapes_controller_and_agent(
     until(value("rate(keepstep_steps_committed_total[5s]) > 0"), "the step rate")
     until(value('keepstep_worker_overhead_seconds_total{cause="snapshot"} > 0'), "a rank's overhead")
     until(value('0 < keepstep_overhead_ratio{cause="snapshot"} < 1'), "the job's overhead")
+    until(value("sum(keepstep_overhead_added_ratio) > sum(keepstep_overhead_ratio)"), "the added time")
     assert prometheus.query("min(up)") == {"": 1.0}
 
     run = RunDirectory(run_dir).address()

@@ -1,4 +1,4 @@
-"""The job's share of the step time that Keepstep takes, and the advice about it."""
+"""The job's overhead, and the advice about it."""
 
 import pytest
 
@@ -26,9 +26,24 @@ def test_costliest_node_and_all_drills_count():
     cheap = [report for node in range(250) for report in ten_seconds(str(node), snapshot_s=0.1, drill_s=4e-4)]
     body, log = job_after(4 * (cheap + ten_seconds(snapshot_s=0.2, mirror_s=0.05)))
     assert overhead_lines(body) == [
-        "overhead: 3.5% of a 1.00 s step (snapshots 2.0%, drills 1.0%, mirrors 0.5%)"
+        "overhead: 3.6%, a step takes 1.00 s instead of 965.0 ms (snapshots 2.1%, drills 1.0%, mirrors 0.5%)"
     ]
     assert not log
+
+
+def test_every_view_compares_with_the_step_without_keepstep():
+    slowed = OverheadTimed(steps=10, steps_s=42.0, mirror_s=31.0, snapshot_s=1.0)
+    body, (advice,) = job_after(3 * [("a", slowed)])
+    assert advice.startswith("Keepstep adds 320% to the step time")
+    assert body["added"] == pytest.approx(3.2)
+    assert body["added_by_cause"]["mirror"] == pytest.approx(3.1)
+    assert body["share"] == pytest.approx(3.2 / 4.2)
+    of_earlier_release = {key: body[key] for key in ("share", "by_cause", "step_s", "advice")}
+    for overhead in (body, of_earlier_release):
+        assert overhead_lines(overhead)[0] == (
+            "overhead: 320%, a step takes 4.20 s instead of 1.00 s (mirrors 310%, snapshots 10.0%)"
+        )
+        assert headline(RunStats(status={"overhead": overhead}, incidents=[]))[-1][1] == "320%"
 
 
 def test_node_that_has_left_stops_counting():
@@ -48,10 +63,10 @@ def test_node_that_has_left_stops_counting():
 )
 def test_advice_is_logged_once_and_stays_in_view(mode, reports, remedy):
     body, (line,) = job_after(reports, mode)
-    assert "6.0%" in line and remedy in line
+    assert "adds 6.4%" in line and remedy in line
     assert overhead_lines(body)[1:] == [line]
     stats = RunStats(status={"overhead": body}, incidents=[])
-    assert headline(stats)[-1][:2] == ("overhead", "6.0%") and f"{line}." in notes(stats)
+    assert headline(stats)[-1][:2] == ("overhead", "6.4%") and f"{line}." in notes(stats)
 
 
 @pytest.mark.parametrize(
