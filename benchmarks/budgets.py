@@ -113,6 +113,7 @@ BUDGETS = {
         Budget("zero_traffic_ratio", 2, "Mirror traffic of ZeRO-2, relative to its gradient shard", RATIO, tolerance=1.1),
         Budget("mirror_local_ratio", 0.7, "Mirror rate on one node, relative to a plain copy", RATIO, at_least=True, tolerance=1.3),
         Budget("mirror_remote_ratio", 0.8, "Mirror rate between nodes, relative to plain TCP", RATIO, at_least=True, tolerance=1.3),
+        Budget("local_fetch_ratio", 0.5, "Rebuild rate on one node, relative to a plain copy", RATIO, at_least=True, tolerance=1.3),
     ),
     "replica_check": (
         Budget("check_share_0p8m", 0.005, "Replica verification's share of step time, 0.8M parameters", SHARE),
@@ -207,7 +208,7 @@ REQUIRED_FIGURES = {
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
         *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),
-        *("mirror_local_ratio", "mirror_remote_ratio"),
+        *("mirror_local_ratio", "mirror_remote_ratio", "local_fetch_ratio"),
     ),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": (

@@ -83,6 +83,7 @@ TABLES = {
         "Large shard: size": "{mirror_shard_gb:.1f} GB",
         "Large shard on one node: rate, and relative to a plain copy": "{mirror_local_gb_per_s:.1f} GB/s, {mirror_local_ratio:.2f}",
         "Large shard between nodes: rate, and relative to plain TCP": "{mirror_remote_gb_per_s:.1f} GB/s, {mirror_remote_ratio:.2f}",
+        "Large shard rebuilt on one node, without the updates: rate, and relative to a plain copy": "{local_fetch_gb_per_s:.1f} GB/s, {local_fetch_ratio:.2f}",
         "Large shard: step time if gradients leave during backward, relative to leaving at the barrier": "{early_send_ratio:.2f}",
         "Committed steps lost": "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
         "Jobs bit-identical to plain FSDP2": "{identical_runs:.0f} of {runs:.0f}",

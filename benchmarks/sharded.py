@@ -8,7 +8,7 @@ Two more jobs, with a hot spare on a third node, lose workers and whole nodes at
 Keepstep job is compared with plain FSDP2: each rank's loss at each step, and its final shard.
 
 A last job, in transparent mode, counts what the mirrors of DeepSpeed's ZeRO-2 receive. The rates of a large shard
-come from `support/mirror_rates.py`.
+come from `support/mirror_rates.py` and `support/local_fetch.py`.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import ROOT, Options, schedule_equally, start, table, write_results
+from benchmarks.support.local_fetch import local_fetch
 from benchmarks.support.mirror_rates import mirror_rates
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
@@ -291,6 +292,7 @@ def main(options: Options) -> None:
             ),
         }
     figures |= mirror_rates(quick=options.quick)
+    figures |= local_fetch(quick=options.quick)
     print(table(("figure", "value"), list(figures.items())))
     write_results(options, figures, {"choice": SEED})
 
