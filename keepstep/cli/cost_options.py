@@ -22,7 +22,7 @@ class ClusterFlags:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureRateFlags:
-    """How often the job fails. All but the last are alternatives."""
+    """How often the job fails. All but the last are alternatives, and each takes precedence over the ledger."""
 
     failures_per_1000_node_days: Annotated[
         float | None,
@@ -41,7 +41,11 @@ class FailureRateFlags:
     ] = None
     ledger: Annotated[
         str | None,
-        Option(metavar="FILE", help="Measure the failure rate from a job's ledger or run directory."),
+        Option(
+            metavar="FILE",
+            help="Take the failure rate, overhead, recovery time and redundancy from a job's ledger or run "
+            "directory. Other options take precedence.",
+        ),
     ] = None
     trace: Annotated[
         str | None,
@@ -70,7 +74,11 @@ class RestartFlags:
     ] = "1min"
     detection: Annotated[str, Option(metavar="TIME", help="Time to detect a failure.")] = "0s"
     restart: Annotated[
-        str, Option(metavar="TIME", help="Time from detection to the first step after a restart.")
+        str,
+        Option(
+            metavar="TIME",
+            help="Time from detection to the first step after a restart, including the wait for a machine.",
+        ),
     ] = "15min"
 
 
@@ -91,17 +99,36 @@ class MigrationFlags:
         str, Option(metavar="node|rank", help="Whether a spare is a whole node or a single rank.")
     ] = "node"
     lead_time: Annotated[
-        str, Option(metavar="TIME", help="Time until a failed machine returns as a spare.")
-    ] = "24h"
+        str | None,
+        Option(metavar="TIME", help="Time until a used spare is replaced. [default: that of --restart]"),
+    ] = None
     resolved: Annotated[
         str, Option(metavar="SHARE", help="Share of failures that live migration resolves.")
     ] = "90%"
+    crashes: Annotated[
+        str, Option(metavar="SHARE", help="Share of failures after which a rank restarts on its own GPU.")
+    ] = "18%"
+    redundancy: Annotated[
+        str | None,
+        Option(
+            metavar="mirror|local",
+            help="Whether a rank's state has a copy on another node, or only on its own. [default: mirror]",
+        ),
+    ] = None
+    host_losses: Annotated[
+        str, Option(metavar="SHARE", help="Share of failures that lose a host, and with it local mirrors.")
+    ] = "18%"
     recovery: Annotated[
-        str, Option(metavar="TIME", help="Time for which training pauses during a live migration.")
-    ] = "30s"
-    step_overhead: Annotated[str, Option(metavar="SHARE", help="Step time overhead of live migration.")] = (
-        "0.5%"
-    )
+        str | None,
+        Option(metavar="TIME", help="Time for which training pauses during a live migration. [default: 30s]"),
+    ] = None
+    step_overhead: Annotated[
+        str | None,
+        Option(
+            metavar="SHARE",
+            help="Time that live migration adds, relative to the step without it. [default: 0.5%]",
+        ),
+    ] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,6 +45,7 @@ from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
 from keepstep.core.policy.rules import Policy
+from keepstep.ledger import signing
 from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
@@ -480,10 +481,11 @@ class Controller:
             self._execute(action)
 
     def _with_overhead(self, entry: act.Persist) -> act.Persist:
-        """Add the overhead to the job's last entry, for the status of the finished job."""
-        if entry.kind != "end" or (overhead := self.overhead.body()) is None:
+        """Add the overhead to the job's last entry and the hourly ones, for its status and `keepstep cost`."""
+        is_due = entry.kind == "end" or entry.body.get("about") == signing.ABOUT
+        if not is_due or (overhead := self.overhead.body()) is None:
             return entry
-        return act.Persist(kind="end", body={**entry.body, "overhead": overhead})
+        return act.Persist(kind=entry.kind, body={**entry.body, "overhead": overhead})
 
     def _execute(self, action: act.Action) -> None:
         match action:
@@ -534,7 +536,7 @@ class Controller:
 
     def note(self, body: dict[str, Any]) -> None:
         """Queue a ledger note, to be written between two steps of the state machine."""
-        self._put(act.Persist(kind="note", body=body))
+        self._put(self._with_overhead(act.Persist(kind="note", body=body)))
 
     async def _finish_diagnostics(self) -> None:
         """Finish collecting diagnostics and logs while the agents are still connected."""

@@ -1,7 +1,10 @@
 """The overhead and the loss that users see for an unmodified script."""
 
+import json
+
 import pytest
 
+from keepstep.cli.main import run
 from keepstep.client.job import status_of
 from keepstep.client.step_reports import read_reports
 from keepstep.ledger.rundir import RunDirectory
@@ -37,6 +40,15 @@ def test_job_shows_its_loss_and_each_cause_of_overhead(tmp_path):
         reports = read_reports(outcome.run_dir).counted(rank)
         assert len(reports) >= 23  # the kill may take a step's report with it
         assert all(report.charted_loss == pytest.approx(expected[step]) for step, report in reports.items())
-    overhead = status_of(RunDirectory(outcome.run_dir))["overhead"]
+    status = status_of(RunDirectory(outcome.run_dir))
+    overhead = status["overhead"]
     assert all(0 < overhead["by_cause"][cause] < 1 for cause in ("snapshot", "mirror", "drill")), overhead
     assert "keepstep: overhead: " in outcome.console
+
+    estimate = tmp_path / "cost.json"
+    assert run(["cost", "--gpus", "64", "--ledger", str(outcome.run_dir), "--json", str(estimate)]) == 0
+    inputs = json.loads(estimate.read_text())["inputs"]
+    without_drills = overhead["added"] - overhead["added_by_cause"]["drill"]
+    assert inputs["overhead"] == pytest.approx(without_drills, abs=0.0021)
+    assert inputs["recovery_h"] == pytest.approx(status["incident"]["total_s"] / 3600)
+    assert inputs["local_mirrors"], "the job has only one node"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from keepstep.cli import cost_options
 from keepstep.cli.declaration import command
@@ -36,12 +37,13 @@ def cost(
     """Estimate the annual cost of failures by recovery strategy.
 
     Compares checkpointing at several intervals, in-memory checkpoints, replica dropping and live migration.
-    Give at most one of --failures-per-1000-node-days, --failures-per-gpu-hour, --mttf, --ledger and
+    Give at most one of --failures-per-1000-node-days, --failures-per-gpu-hour, --mttf and
     --trace. TIME is a duration such as 30s, 15min or 3h, and SHARE is a percentage such as 90%.
     """
     from keepstep.tools.cost.analysis import analyse, best_spares
     from keepstep.tools.cost.failure_rates import failure_rate
     from keepstep.tools.cost.inputs import FailureRate
+    from keepstep.tools.cost.measured_job import read_job, with_measurements
     from keepstep.tools.cost.simulation import Deviations
 
     if migration.replace_unit not in ("node", "rank"):
@@ -50,14 +52,20 @@ def cost(
         "--failures-per-1000-node-days": rates.failures_per_1000_node_days,
         "--failures-per-gpu-hour": rates.failures_per_gpu_hour,
         "--mttf": rates.mttf,
-        "--ledger": rates.ledger,
         "--trace": rates.trace,
     }
-    node_rate = failure_rate(rate_by_flag, cluster.gpus, trace_flags.parse(cluster.node_gpus))
+    job = None if rates.ledger is None else read_job(Path(rates.ledger))
+    node_rate = failure_rate(rate_by_flag, cluster.gpus, trace_flags.parse(cluster.node_gpus), job)
+    assumptions = node_rate.assumptions
     try:
         job_rate = FailureRate(per_node_day=node_rate.per_node_day, per_job_day=rates.job_failures_per_day)
         mttf_h = job_rate.mttf_h(cluster.gpus / cluster.node_gpus)
         inputs = _model_inputs(mttf_h, cluster, restarts, migration, alternatives, workload)
+        explicit = _explicit_measurements(migration)
+        inputs = replace(inputs, **explicit)
+        if job is not None:
+            inputs, sources = with_measurements(inputs, job, explicit)
+            assumptions += sources
         deviations = Deviations(
             together=_share(simulation.together, "--together"),
             offenders=_share(simulation.offenders, "--offenders"),
@@ -68,7 +76,7 @@ def cost(
     if migration.spares is None:
         inputs = replace(inputs, spares=best_spares(inputs, inputs.spare_gpus).count)
     analysis = analyse(inputs, failures=simulation.failures, seed=simulation.seed, deviations=deviations)
-    _write_results(replace(analysis, assumptions=node_rate.assumptions, trace=node_rate.trace), output)
+    _write_results(replace(analysis, assumptions=assumptions, trace=node_rate.trace), output)
 
 
 def _model_inputs(
@@ -82,6 +90,8 @@ def _model_inputs(
     """Convert the options to the model's units. Raises UsageError, or ValueError if the model rejects a value."""
     from keepstep.tools.cost.inputs import Inputs
 
+    # The scheduler replaces a used spare as soon as it gives any other strategy a machine.
+    lead_time = restarts.restart if migration.lead_time is None else migration.lead_time
     return Inputs(
         gpus=cluster.gpus,
         gpu_hour=cluster.gpu_hour,
@@ -91,12 +101,12 @@ def _model_inputs(
         write_h=_hours(restarts.checkpoint_write, "--checkpoint-write"),
         detect_h=_hours(restarts.detection, "--detection"),
         restart_h=_hours(restarts.restart, "--restart"),
-        lead_time_h=_hours(migration.lead_time, "--lead-time"),
+        lead_time_h=_hours(lead_time, "--lead-time"),
         spares=migration.spares or 0,
         spare_gpus=cluster.node_gpus if migration.replace_unit == "node" else 1,
         resolved=_share(migration.resolved, "--resolved"),
-        recovery_h=_hours(migration.recovery, "--recovery"),
-        overhead=_share(migration.step_overhead, "--step-overhead", MAX_OVERHEAD),
+        crashes=_share(migration.crashes, "--crashes"),
+        host_losses=_share(migration.host_losses, "--host-losses"),
         memory_interval_h=_hours(alternatives.memory_interval, "--memory-interval"),
         memory_write_h=_hours(alternatives.memory_write, "--memory-write"),
         group_gpus=alternatives.replica_gpus,
@@ -105,6 +115,20 @@ def _model_inputs(
         job_h=None if workload.job_length is None else _hours(workload.job_length, "--job-length"),
         mfu=_share(workload.mfu, "--mfu"),
     )
+
+
+def _explicit_measurements(migration: cost_options.MigrationFlags) -> dict[str, Any]:
+    """Return the fields of `Inputs` that a ledger could supply, but that the user has given."""
+    fields: dict[str, Any] = {}
+    if migration.recovery is not None:
+        fields["recovery_h"] = _hours(migration.recovery, "--recovery")
+    if migration.step_overhead is not None:
+        fields["overhead"] = _share(migration.step_overhead, "--step-overhead", MAX_OVERHEAD)
+    if migration.redundancy is not None:
+        if migration.redundancy not in ("mirror", "local"):
+            raise UsageError(f"--redundancy must be mirror or local, not {migration.redundancy!r}")
+        fields["local_mirrors"] = migration.redundancy == "local"
+    return fields
 
 
 def _hours(text: str, option: str) -> float:

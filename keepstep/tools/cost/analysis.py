@@ -7,10 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from keepstep.core.overhead import OVERHEAD_CEILING
 from keepstep.tools.cost.formulas import unavailable, wall_per_segment
 from keepstep.tools.cost.inputs import YEAR_H, Inputs
 from keepstep.tools.cost.simulation import Deviations, simulate
-from keepstep.tools.cost.strategies import Strategy, in_place, migration, strategies
+from keepstep.tools.cost.strategies import Strategy, in_place, mean_pause_h, migration, strategies
 
 if TYPE_CHECKING:
     from keepstep.sim.traces.trace import Trace
@@ -24,10 +25,10 @@ def goodput(strategy: Strategy, inputs: Inputs) -> float:
     if strategy.groups:
         return _dropping(strategy, inputs.mttf_h)
     mttf_h = inputs.mttf_h
-    share = in_place(inputs, strategy.spares, strategy.resolved, strategy.restart_h)
+    share = in_place(inputs, strategy.resolved)
     lost_mttf_h = mttf_h / (1 - share) if share < 1 else math.inf
     # A failure resolved in place only adds time. A failure during a recovery restarts that recovery.
-    stretch = math.exp(min(500.0, share * strategy.recovery_h / mttf_h))
+    stretch = math.exp(min(500.0, mean_pause_h(strategy, inputs) / mttf_h))
     segment_h = (strategy.interval_h * (1 + strategy.overhead) + strategy.write_h) * stretch
     wall_h = wall_per_segment(segment_h, strategy.restart_h, lost_mttf_h, mttf_h)
     return strategy.interval_h / wall_h
@@ -90,7 +91,8 @@ class CostAnalysis:
     spares: tuple[Spares, ...]
     sensitivities: tuple[Sensitivity, ...]
     quoted: dict[float, float]  # goodput -> the mean time to failure that results in it
-    assumptions: tuple[str, ...] = ()  # how the failure rate was obtained
+    break_even: dict[str, float | None]  # by the key of each other strategy; see `break_even_overhead`
+    assumptions: tuple[str, ...] = ()  # how the failure rate and the measured inputs were obtained
     trace: Trace | None = None
 
     def row(self, key: str) -> Row | None:
@@ -125,12 +127,45 @@ def analyse(
         spares=tuple(best_spares(inputs, unit) for unit in units),
         sensitivities=tuple(sensitivities(inputs)),
         quoted={share: mttf_for(share, inputs) for share in QUOTED},
+        break_even={
+            row.strategy.key: break_even_overhead(row.strategy, inputs)
+            for row in rows
+            if row.strategy.key != "migration"
+        },
     )
 
 
 def yearly(strategy: Strategy, inputs: Inputs) -> float:
     """Return the annual cost of the job's unproductive GPU time and of its idle spares."""
-    return ((1 - goodput(strategy, inputs)) * inputs.gpus + strategy.idle_gpus) * YEAR_H * inputs.gpu_hour
+    return _unproductive_gpus(strategy, inputs) * YEAR_H * inputs.gpu_hour
+
+
+def _unproductive_gpus(strategy: Strategy, inputs: Inputs) -> float:
+    return (1 - goodput(strategy, inputs)) * inputs.gpus + strategy.idle_gpus
+
+
+def break_even_overhead(other: Strategy, inputs: Inputs) -> float | None:
+    """Return the overhead at which live migration, with its spares, costs as much as `other`.
+
+    Returns None if it is no cheaper even without overhead, and at most `OVERHEAD_CEILING`.
+    """
+    target_gpus = _unproductive_gpus(other, inputs)
+    migrating = migration(inputs)
+
+    def is_cheaper(overhead: float) -> bool:
+        return _unproductive_gpus(replace(migrating, overhead=overhead), inputs) < target_gpus
+
+    if not is_cheaper(0.0):
+        return None
+    low = 0.0
+    high = OVERHEAD_CEILING
+    while high - low > 1e-9:
+        middle = (low + high) / 2
+        if is_cheaper(middle):
+            low = middle
+        else:
+            high = middle
+    return high
 
 
 def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
@@ -205,6 +240,7 @@ def body(analysis: CostAnalysis) -> dict[str, Any]:
             }
             for row in analysis.rows
         ],
+        "break_even_overhead": analysis.break_even,
         "best_spares": [
             {"unit_gpus": s.unit_gpus, "count": s.count, "money": s.money, "idle_money": s.idle_money}
             for s in analysis.spares
@@ -250,9 +286,9 @@ def caveats(analysis: CostAnalysis) -> list[str]:
         f"takes {inputs.node_gpus} single ranks."
     )
     sentences.append(
-        f"The model assumes that {inputs.resolved:.0%} of failures are resolved, each in "
-        f"{hours(inputs.recovery_h)}. Use your own measurements instead (`keepstep simulate` replays "
-        "your failure trace)."
+        "Overhead is paid at every step, and a large sharded job can exceed the default overhead and recovery "
+        "time many times. --ledger takes both from a job, and `keepstep guarantee report` gives the share "
+        "for --resolved."
     )
     return sentences
 

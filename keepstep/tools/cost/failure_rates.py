@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from keepstep.sim.traces.trace_options import TraceOptions
 from keepstep.tools.cost.inputs import DAY_H
 
 if TYPE_CHECKING:
-    from keepstep.core.accounting.classify import FailureRecord
+    from keepstep.tools.cost.measured_job import MeasuredJob
 
 DEFAULT_PER_1000_NODE_DAYS = 6.5
 
@@ -29,21 +28,29 @@ class SourcedRate:
     trace: Trace | None = None
 
 
-def failure_rate(given: Mapping[str, Any], gpus: int, options: TraceOptions) -> SourcedRate:
-    """Return the rate from the one option in `given` that has a value. `options` has the GPUs per node."""
+_DEFAULT_RATE = SourcedRate(
+    DEFAULT_PER_1000_NODE_DAYS / 1000,
+    (f"Assumed {DEFAULT_PER_1000_NODE_DAYS} failures per 1,000 node-days, the default rate.",),
+)
+
+
+def failure_rate(
+    given: Mapping[str, Any], gpus: int, options: TraceOptions, job: MeasuredJob | None = None
+) -> SourcedRate:
+    """Return the rate from the one option in `given` that has a value, or else that of `job`.
+
+    `options` has the GPUs per node.
+    """
     values = {name: value for name, value in given.items() if value is not None}
     if len(values) > 1:
         raise UsageError(f"{' and '.join(values)} are mutually exclusive")
     if "--trace" not in values and options != TraceOptions(node_gpus=options.node_gpus):
         raise UsageError("the options that describe a trace require --trace FILE")
     if not values:
-        default = f"Assumed {DEFAULT_PER_1000_NODE_DAYS} failures per 1,000 node-days, the default rate."
-        return SourcedRate(DEFAULT_PER_1000_NODE_DAYS / 1000, (default,))
+        return _DEFAULT_RATE if job is None else _of_ledger(job, options.node_gpus)
     [(name, value)] = values.items()
     if name == "--trace":
         return _of_trace(Path(value), gpus, options)
-    if name == "--ledger":
-        return _of_ledger(Path(value), options.node_gpus)
     if name == "--mttf":
         length_h = duration_s(value, name) / 3600
         if length_h <= 0:
@@ -54,34 +61,12 @@ def failure_rate(given: Mapping[str, Any], gpus: int, options: TraceOptions) -> 
     )
 
 
-def _of_ledger(place: Path, node_gpus: int) -> SourcedRate:
-    """Return the rate over the period of a ledger. `place` may be its run directory.
-
-    Failures are counted as in the guarantee report, which includes migrations after a health warning.
-    """
-    from keepstep.client.ledgers import ledger_at
-    from keepstep.core.accounting.job_history import read_history
-    from keepstep.ledger.store import LedgerReader
-
-    path = ledger_at(place)
-    with LedgerReader(path) as reader:
-        entries = reader.entries()
-    history = read_history(
-        ((one.sequence, one.time_s, one.kind, one.value()) for one in entries), time.time()
-    )
-    span_h = (history.last_s - entries[0].time_s) / 3600 if entries else 0.0
-    count, gpus = sum(map(_failed, history.failures)), history.world_size
-    summary = f"Ledger: {count:,} failure{'' if count == 1 else 's'} on {gpus:,} GPUs in {span_h:,.4g} h."
-    return SourcedRate(_rate(count, span_h, gpus, path) * node_gpus * DAY_H, (summary,))
-
-
-def _failed(seen: FailureRecord) -> bool:
-    """Return whether this counts as a failure. An open incident does, unless it is a requested migration."""
-    from keepstep.core.accounting.classify import classify
-
-    if not seen.closed:
-        seen = replace(seen, closed=True, incident={**seen.incident, "resolution": "moved"})
-    return classify(seen).counted
+def _of_ledger(job: MeasuredJob, node_gpus: int) -> SourcedRate:
+    plural = "" if job.failures == 1 else "s"
+    summary = f"Ledger: {job.failures:,} failure{plural} on {job.gpus:,} GPUs in {job.span_h:,.4g} h."
+    if not job.failures:
+        return replace(_DEFAULT_RATE, assumptions=(summary, *_DEFAULT_RATE.assumptions))
+    return SourcedRate(_rate(job.failures, job.span_h, job.gpus, job.path) * node_gpus * DAY_H, (summary,))
 
 
 def _of_trace(path: Path, gpus: int, options: TraceOptions) -> SourcedRate:

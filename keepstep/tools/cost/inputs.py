@@ -52,9 +52,12 @@ class Inputs:
         lead_time_h: Time until a failed machine, or its replacement, is a spare again.
         spares: Number of spares for live migration.
         spare_gpus: GPUs per spare: those of a node, or 1 for single ranks.
-        resolved: Share of failures that live migration resolves if a spare is available.
-        recovery_h: How long training pauses for a live migration.
-        overhead: Step time overhead of live migration.
+        resolved: Share of failures that live migration resolves, of those that leave a copy of the state.
+        crashes: Share of failures after which the rank restarts on its own GPU. The others need a machine.
+        host_losses: Share of failures that make a node's memory unreachable.
+        local_mirrors: Each mirror is on its rank's node, so that a host loss rolls back.
+        recovery_h: How long training pauses for a live migration that does not wait for a machine.
+        overhead: Time that live migration adds to a step, relative to the step without it.
         memory_interval_h: Training time between in-memory checkpoints.
         memory_write_h: How long training pauses to write an in-memory checkpoint.
         group_gpus: GPUs per replica group, all of which are dropped when one fails.
@@ -74,6 +77,9 @@ class Inputs:
     spares: int = 2
     spare_gpus: int = 8
     resolved: float = 0.9
+    crashes: float = 0.18
+    host_losses: float = 0.18
+    local_mirrors: bool = False
     recovery_h: float = 30 * SECOND_H
     overhead: float = 0.005
     memory_interval_h: float = 5 * MINUTE_H
@@ -99,8 +105,13 @@ class Inputs:
         for name in (*at_least_0, "memory_write_h", "drop_h", "drop_overhead"):
             if not 0 <= getattr(self, name) < math.inf:
                 raise ValueError(f"{name} must be 0 or more, not {getattr(self, name)}")
-        if not 0 <= self.resolved <= 1:
-            raise ValueError(f"resolved must be between 0 and 1, not {self.resolved}")
+        for name in ("resolved", "crashes", "host_losses"):
+            if not 0 <= getattr(self, name) <= 1:
+                raise ValueError(f"{name} must be between 0 and 1, not {getattr(self, name)}")
+        if round(self.crashes + self.uncovered, 9) > 1:
+            raise ValueError(
+                f"crashes and host_losses must add up to at most 100%, not {self.crashes + self.uncovered:.1%}"
+            )
         if not 0 < self.mfu <= 1:
             raise ValueError(f"mfu must be above 0 and at most 1, not {self.mfu}")
 
@@ -108,6 +119,11 @@ class Inputs:
     def down_h(self) -> float:
         """The time from a failure to the first new step, without live migration."""
         return self.detect_h + self.restart_h
+
+    @property
+    def uncovered(self) -> float:
+        """The share of failures that take a rank's mirror with it."""
+        return self.host_losses if self.local_mirrors else 0.0
 
     @property
     def groups(self) -> int:

@@ -21,7 +21,7 @@ class Deviations:
 
     Attributes:
         together: Share of failures that take down `together_units` machines of one replica group, such as
-            a rack. Migration needs that many spares, while a restart is assumed to find any number.
+            a rack. Migration needs that many spares, while the scheduler is assumed to find any number.
         lead_spread: Sigma of the log-normal lead time, which keeps its mean. 0 makes it constant.
         offenders: Share of repaired machines that are still faulty, under every strategy.
         offender_h: Mean time until such a machine fails again after it takes a rank.
@@ -54,8 +54,8 @@ class Deviations:
 class Simulated:
     """The result of a simulation.
 
-    `goodput` is defined as in `closed_form.goodput`. `in_place` counts the failures resolved in place, and
-    `no_spare` those that found no spare.
+    `goodput` is defined as in `analysis.goodput`. `in_place` counts the failures resolved in place, and
+    `no_spare` those among them that waited for a machine.
     """
 
     goodput: float
@@ -127,16 +127,27 @@ class _Run:
             self.trained_h += whole * self.strategy.interval_h
 
     def _fail(self, machines: int) -> None:
+        strategy = self.strategy
         # A failure during a restart starts it over, since there is no in-memory state to migrate.
-        if not self.restarting and self.rng.random() < self.strategy.resolved:
-            if self._take_spares(machines):
-                self.in_place += 1
-                self.down_h = self.strategy.recovery_h
-                return
-            self.no_spare += 1
-        self.restarting = True
-        self.position_h = 0.0
-        self.down_h = self.strategy.restart_h
+        is_resolved = not self.restarting and self.rng.random() < strategy.resolved
+        is_crash = False
+        if is_resolved:
+            kind = self.rng.random()
+            is_crash = machines == 1 and kind < self.inputs.crashes
+            is_host_lost = machines > 1 or kind >= 1 - self.inputs.host_losses
+            is_resolved = not (is_host_lost and self.inputs.local_mirrors)
+        if is_resolved:
+            self.in_place += 1
+            self.down_h = max(self.down_h, strategy.recovery_h)
+            if not is_crash:
+                if self._take_spares(machines):
+                    return
+                self.no_spare += 1
+                self.down_h = strategy.wait_h
+        else:
+            self.restarting = True
+            self.position_h = 0.0
+            self.down_h = strategy.restart_h
         for when_h in self.deviations.repeat_failures_h(machines, self.now_h + self.down_h, self.rng):
             heapq.heappush(self.repeat_failures, when_h)
 

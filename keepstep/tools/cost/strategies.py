@@ -13,9 +13,9 @@ from keepstep.tools.cost.inputs import Inputs
 class Strategy:
     """A strategy that restarts from a checkpoint, unless a failure is resolved in place. Times are in hours.
 
-    `resolved` is the share of failures resolved in place if a spare is available. Each pauses training for
-    `recovery_h` and loses no work. If `groups` is positive, replica groups are dropped instead (see
-    `Inputs`).
+    A failure that is resolved in place loses no work. It pauses training for `recovery_h`, or for `wait_h` if it
+    needs a machine and finds no spare. If `groups` is positive, replica groups are dropped instead. `Inputs`
+    describes the fields.
     """
 
     key: str
@@ -33,6 +33,11 @@ class Strategy:
     @property
     def idle_gpus(self) -> int:
         return self.spares * self.spare_gpus
+
+    @property
+    def wait_h(self) -> float:
+        """The pause until the job trains on a machine from the scheduler, which a restart gets just as soon."""
+        return max(self.restart_h, self.recovery_h)
 
 
 def strategies(inputs: Inputs) -> list[Strategy]:
@@ -77,7 +82,7 @@ def migration(inputs: Inputs, spares: int | None = None, spare_gpus: int | None 
     """Return live migration, with checkpoints at the optimal interval for the failures it cannot resolve."""
     spares = inputs.spares if spares is None else spares
     unit = inputs.spare_gpus if spare_gpus is None else spare_gpus
-    left = 1 - in_place(inputs, spares, inputs.resolved, inputs.down_h)
+    left = 1 - in_place(inputs, inputs.resolved)
     interval_h = inputs.interval_h
     if inputs.write_h > 0:
         rare_h = inputs.mttf_h / max(left, 1e-6)
@@ -96,14 +101,18 @@ def migration(inputs: Inputs, spares: int | None = None, spare_gpus: int | None 
     )
 
 
-def in_place(inputs: Inputs, spares: int, resolved: float, restart_h: float) -> float:
-    """Return the share of failures during training that are resolvable and find a spare.
+def in_place(inputs: Inputs, resolved: float) -> float:
+    """Return the share of failures during training that lose no work. Spares have no influence on it."""
+    return resolved * (1 - inputs.uncovered)
 
-    A restarting job consumes no spares, and a job restarts more often while it has none.
-    """
+
+def mean_pause_h(strategy: Strategy, inputs: Inputs) -> float:
+    """Return the pause for recoveries in place, averaged over all failures during training."""
     mttf_h = inputs.mttf_h
-    down = math.expm1(min(50.0, restart_h / mttf_h))  # expected restart time over mttf_h, with retries
-    trains, trains_without = 1 / (1 + (1 - resolved) * down), 1 / (1 + down)
-    without = erlang_b(spares, resolved * inputs.lead_time_h / mttf_h * trains)
-    blocked = without * trains_without / (without * trains_without + (1 - without) * trains)
-    return resolved * (1 - blocked)
+    resolved = in_place(inputs, strategy.resolved)
+    needing_machine = max(0.0, resolved - strategy.resolved * inputs.crashes)
+    down = math.expm1(min(50.0, strategy.restart_h / mttf_h))  # restart time over mttf_h, with retries
+    # A job that restarts from a checkpoint consumes no spares meanwhile.
+    load = needing_machine * inputs.lead_time_h / mttf_h / (1 + (1 - resolved) * down)
+    waiting = needing_machine * erlang_b(strategy.spares, load)
+    return (resolved - waiting) * strategy.recovery_h + waiting * strategy.wait_h

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.core.overhead import format_overhead
 from keepstep.tools.cost.analysis import CostAnalysis, caveats, count, hours, money
 from keepstep.tools.cost.simulation import Deviations
+from keepstep.tools.cost.strategies import migration
 
 LLAMA_MFU = "Llama 3 reports 38-43%"
 # As in keepstep/tools/cost/README.md, which has their full sources.
@@ -17,11 +19,12 @@ FORMULAS = (
     ("share of time that a replica group is down", "λR / (1 + λR)", "Barlow and Proschan 1965"),
     (
         "wall time to train for τ with live migration",
-        "(M/(1−p) + M·(e^(R/M) − 1)) · (e^((1−p)·(τ·(1+o) + δ)·e^(p·r/M)/M) − 1)",
+        "(M/(1−p) + M·(e^(R/M) − 1)) · (e^((1−p)·(τ·(1+o) + δ)·e^(P/M)/M) − 1)",
         "ours",
     ),
-    ("p, the share of failures that it resolves", "q·(1−B) / (1 − q·B·(1 − e^(−R/M)))", "ours"),
-    ("failures per lead time that need a spare", "q·L / (M·(e^(R/M) − q·(e^(R/M) − 1)))", "ours"),
+    ("p, the share of failures that it resolves", "q·(1−h)", "ours"),
+    ("P, its mean pause per failure", "p·r + (p − q·c)·B·max(0, R−r)", "ours"),
+    ("failures per lead time that need a spare", "(p − q·c)·L / (M·(e^(R/M) − p·(e^(R/M) − 1)))", "ours"),
 )
 
 
@@ -33,7 +36,7 @@ class CostTable:
 
 
 def tables(analysis: CostAnalysis) -> list[CostTable]:
-    """Return the tables of strategies, spare counts and sensitivities."""
+    """Return the tables of strategies, break-even overheads, spare counts and sensitivities."""
     job = analysis.inputs.job_h is not None
     strategies = CostTable(
         title="Per year",
@@ -61,6 +64,15 @@ def tables(analysis: CostAnalysis) -> list[CostTable]:
             for row in analysis.rows
         ),
     )
+    break_even = CostTable(
+        title="Step overhead at which live migration breaks even",
+        columns=("against", "overhead"),
+        rows=tuple(
+            (row.strategy.name, format_break_even(analysis.break_even[row.strategy.key]))
+            for row in analysis.rows
+            if row.strategy.key in analysis.break_even
+        ),
+    )
     spares = CostTable(
         title="Cheapest number of spares",
         columns=("spare", "count", "cost", "of which idle"),
@@ -79,23 +91,32 @@ def tables(analysis: CostAnalysis) -> list[CostTable]:
         columns=("input", "current, half", "double", "migrating, half", "double"),
         rows=tuple((one.name, *map(money, (*one.today, *one.migrating))) for one in analysis.sensitivities),
     )
-    return [strategies, spares, sensitivities]
+    return [strategies, break_even, spares, sensitivities]
+
+
+def format_break_even(overhead: float | None) -> str:
+    if overhead is None:
+        return "never: costs more even at 0%"
+    return f"{overhead:.2%}" if overhead < 0.01 else format_overhead(overhead)
 
 
 def describe_inputs(analysis: CostAnalysis) -> list[str]:
     """Describe all inputs, including defaults, so that the reader can judge the figures."""
     one = analysis.inputs
+    failures = "the other failures" if one.local_mirrors else "failures"
+    local = f"mirrors are local, so the {one.uncovered:.0%} of failures that lose a host roll back; "
     return [
         f"{one.gpus:,} GPUs in nodes of {one.node_gpus}, at ${one.gpu_hour:g} an hour. A failure every "
-        f"{hours(one.mttf_h)}; its machine is repaired or replaced after {hours(one.lead_time_h)}.",
+        f"{hours(one.mttf_h)}; a used spare is replaced after {hours(one.lead_time_h)}.",
         *analysis.assumptions,
         f"Checkpoints: every {hours(one.interval_h)}, written in {hours(one.write_h)}. A failure is "
         f"detected after {hours(one.detect_h)}; the first new step comes {hours(one.restart_h)} later. "
         f"In memory: every {hours(one.memory_interval_h)}, written in {hours(one.memory_write_h)}.",
         f"Replica dropping: groups of {one.group_gpus} GPUs; the others pause for {hours(one.drop_h)}; "
         f"each step takes {one.drop_overhead:.1%} longer.",
-        f"Live migration: {one.resolved:.0%} of failures are resolved in {hours(one.recovery_h)} if a "
-        f"spare is available; each step takes {one.overhead:.1%} longer.",
+        f"Live migration: {local if one.local_mirrors else ''}{one.resolved:.0%} of {failures} lose no step, "
+        f"and take {hours(one.recovery_h)}; each step takes {format_overhead(one.overhead)} longer. Crashes "
+        f"({one.crashes:.0%} of failures) need no spare. The rest take {hours(migration(one).wait_h)} if none is idle.",
     ]
 
 
@@ -126,13 +147,14 @@ def _sources(analysis: CostAnalysis) -> list[str]:
         *(f"{what[0].upper()}{what[1:]}: {formula} ({source})." for what, formula, source in FORMULAS),
         "M: mean time to failure. τ: training time between checkpoints. δ: time to write one. R: time "
         "from a failure to the first new step. λ: failure rate of one group. q: share of failures "
-        "that live migration resolves if a spare is available. r: duration of a migration. o: its "
-        "step time overhead. L: time until a failed machine is a spare again. B: share of failures "
+        "that live migration resolves if a copy of the state is left. h: share that leave none, because they "
+        "lose a host with local mirrors. c: share of crashes. r: duration of a migration. o: its "
+        "step time overhead. L: time until a used spare is replaced. B: share of failures "
         "that find no spare, by Erlang's formula.",
         "Goodput is the share of time spent on new steps. The next column is a simulation of the same "
         f"job; they differ by {worst:.1%} at most.",
-        "Strategies without spares assume that a replacement machine is found within the restart "
-        "time. The cost of keeping that machine ready is not included.",
+        "Every strategy gets a replacement machine from the scheduler within the restart time, and none "
+        "pays for keeping it ready. Only the job's own idle spares count as cost.",
         *_simulation_notes(analysis.deviations),
     ]
 

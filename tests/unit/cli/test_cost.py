@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 from html import unescape
 from html.parser import HTMLParser
 from pathlib import Path
@@ -52,12 +53,12 @@ def test_output_includes_tables_and_arguments_against_migration(capsys: pytest.C
         "checkpoints, Daly's",
         "cost takes",
         "34.1 d",
-        "node of 8 GPUs 4",
-        "single GPU 6",
+        "node of 8 GPUs 1",
+        "single GPU 1",
         "mean time to failure $12.18M",
         "Arguments against live migration",
         "A well-tuned checkpoint interval alone (40.9 min) reaches 93.6%",
-        "Spares are idle: 4 cost $841k a year as whole nodes, or $105k as single ranks",
+        "Spares are idle: 1 costs $210k a year as whole nodes, or $26k as single ranks",
         "30-50%",
     ):
         assert part in output
@@ -110,6 +111,9 @@ def test_every_option_reaches_the_calculation(capsys: pytest.CaptureFixture[str]
         "--replace-unit": ("rank", "spare_gpus", 1),
         "--lead-time": ("2d", "lead_time_h", 48),
         "--resolved": ("80%", "resolved", 0.8),
+        "--crashes": ("30%", "crashes", 0.3),
+        "--host-losses": ("40%", "host_losses", 0.4),
+        "--redundancy": ("local", "local_mirrors", True),
         "--recovery": ("36s", "recovery_h", 0.01),
         "--step-overhead": ("2%", "overhead", 0.02),
         "--memory-interval": ("12min", "memory_interval_h", 0.2),
@@ -135,6 +139,26 @@ def test_every_option_reaches_the_calculation(capsys: pytest.CaptureFixture[str]
     assert other["strategies"][0]["goodput_simulated"] != plain["strategies"][0]["goodput_simulated"]
 
 
+def test_used_spare_is_replaced_as_soon_as_a_restart_gets_its_machine(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run_json(capsys, *COST, "--restart", "2h", "--json", "-")["inputs"]["lead_time_h"] == 2
+
+
+def test_costs_are_equal_at_the_break_even_overhead(capsys: pytest.CaptureFixture[str]) -> None:
+    overhead = run_json(capsys, *COST, "--json", "-")["break_even_overhead"]["daly"]
+    found = run_json(capsys, *COST, "--step-overhead", f"{overhead:.8%}", "--json", "-")
+    costs = {row["key"]: row["money"] for row in found["strategies"]}
+    assert costs["migration"] == pytest.approx(costs["daly"])
+
+
+def test_output_says_if_no_overhead_breaks_even(capsys: pytest.CaptureFixture[str]) -> None:
+    small = ["cost", "--gpus", "64", "--spares", "1", "--failures", "100"]
+    assert run_json(capsys, *small, "--json", "-")["break_even_overhead"] == dict.fromkeys(KEYS[:4])
+    assert run(small) == 0
+    assert "checkpoints, Daly's never: costs more even at 0%" in " ".join(capsys.readouterr().out.split())
+
+
 def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) -> None:
     def output(*options: str) -> str:
         assert run([*COST, *options]) == 0
@@ -149,8 +173,9 @@ def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) 
 
 def test_displayed_formulas_match_the_computation() -> None:
     """Evaluate the displayed formulas for a job that loses a fifth of its time."""
-    whole_time, share, load = (formula for _, formula, source in FORMULAS if source == "ours")
-    inputs = Inputs(gpus=2048, gpu_hour=3, mttf_h=2.0, spares=9, resolved=0.8, recovery_h=0.1, overhead=0.03)
+    whole_time, share, pause, load = (formula for _, formula, source in FORMULAS if source == "ours")
+    inputs = Inputs(gpus=2048, gpu_hour=3, mttf_h=2.0, resolved=0.8, recovery_h=0.1, overhead=0.03)
+    inputs = replace(inputs, spares=4, local_mirrors=True, host_losses=0.1)
     strategy = migration(inputs)
     known = {
         "e": math.e,
@@ -159,6 +184,8 @@ def test_displayed_formulas_match_the_computation() -> None:
         "r": strategy.recovery_h,
         "o": strategy.overhead,
         "q": strategy.resolved,
+        "c": inputs.crashes,
+        "h": inputs.host_losses,
         "L": inputs.lead_time_h,
         "τ": strategy.interval_h,
         "δ": strategy.write_h,
@@ -166,11 +193,13 @@ def test_displayed_formulas_match_the_computation() -> None:
 
     def worked_out(formula: str, **more: float) -> float:
         python = formula.replace("−", "-").replace("·", "*").replace("^", "**")
-        return float(eval(python, {"__builtins__": {}}, known | more))
+        return float(eval(python, {"__builtins__": {"max": max}}, known | more))
 
-    p = worked_out(share, B=erlang_b(strategy.spares, worked_out(load)))
-    assert 0.4 < p < 0.75, "the test is vacuous if nearly all or no failures find a spare"
-    assert strategy.interval_h / worked_out(whole_time, p=p) == pytest.approx(goodput(strategy, inputs))
+    p = worked_out(share)
+    blocked = erlang_b(strategy.spares, worked_out(load, p=p))
+    assert 0.25 < blocked < 0.75, "the test is vacuous if nearly all or no failures find a spare"
+    wall_h = worked_out(whole_time, p=p, P=worked_out(pause, p=p, B=blocked))
+    assert strategy.interval_h / wall_h == pytest.approx(goodput(strategy, inputs))
 
 
 @pytest.mark.slow
@@ -248,6 +277,8 @@ def test_failure_rate_counts_migrations_after_health_warnings(
         (("--resolved", "130%"), "--resolved must be a percentage from 0% to 100%"),
         (("--mttf", "8h", "--trace", "llama3"), "--mttf and --trace are mutually exclusive"),
         (("--replace-unit", "rack"), "--replace-unit must be node or rank"),
+        (("--redundancy", "off"), "--redundancy must be mirror or local, not 'off'"),
+        (("--redundancy", "local", "--crashes", "90%"), "add up to at most 100%, not 108.0%"),
         (("--checkpoint-interval", "0"), "interval_h must be above 0"),
         (("--trace", "/nowhere.csv"), "cannot read /nowhere.csv"),
     ],

@@ -4,9 +4,13 @@ import pytest
 
 from keepstep.client.views.status import overhead_lines
 from keepstep.controller.overhead import JobOverhead
+from keepstep.core.events import AgentJoined
 from keepstep.core.overhead import OverheadTimed
 from keepstep.dashboard.figures import headline, notes
 from keepstep.dashboard.stats import RunStats
+from keepstep.ledger.signing import HeadRecorder
+from keepstep.ledger.store import LedgerReader
+from tests.unit.controller.scripted import END, ScriptedMachine, agent, run_scenario
 
 
 def job_after(reports, mode="transparent"):
@@ -85,6 +89,21 @@ def test_high_share_without_advice(reports):
 def test_new_main_cause_changes_the_advice_without_another_log_line():
     body, log = job_after(4 * ten_seconds(snapshot_s=0.6) + 4 * ten_seconds(mirror_s=3.0))
     assert len(log) == 1 and "for mirrors" in body["advice"]
+
+
+def test_hourly_ledger_entry_holds_the_overhead(tmp_path):
+    async def scenario(job, running):
+        job.controller.overhead.add("a", OverheadTimed(steps=10, steps_s=42.0, mirror_s=32.0))
+        job.controller.note(HeadRecorder(job.ledger, None, None, None).body())
+        job.controller.note({"about": "other"})
+        async with agent(job):
+            pass
+
+    run_scenario(tmp_path, ScriptedMachine({AgentJoined: END}), scenario)
+    with LedgerReader(tmp_path / "ledger.sqlite") as reader:
+        [note] = [entry.value() for entry in reader.entries() if "overhead" in entry.value()]
+    assert note["about"] == "head"
+    assert note["overhead"]["added"] == pytest.approx(3.2)
 
 
 def test_damaged_counters_are_left_out():

@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from keepstep.tools.cost.analysis import CostAnalysis, analyse, best_spares, goodput, yearly
+from keepstep.core.overhead import OVERHEAD_CEILING
+from keepstep.tools.cost.analysis import (
+    CostAnalysis,
+    analyse,
+    best_spares,
+    break_even_overhead,
+    goodput,
+    yearly,
+)
 from keepstep.tools.cost.formulas import (
     daly_interval,
     erlang_b,
@@ -31,6 +40,50 @@ def test_closed_form_and_simulation_agree_within_2_percent(inputs: Inputs) -> No
         expected = 1 - goodput(strategy, inputs)
         seen = 1 - simulate(strategy, inputs, failures=60_000, seed=2).goodput
         assert seen == pytest.approx(expected, rel=0.02), strategy.name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "inputs",
+    [
+        pytest.param(replace(LARGE, spares=0), id="no spare"),
+        pytest.param(replace(LARGE, spares=1, lead_time_h=0.25), id="spare from the scheduler"),
+        pytest.param(replace(MEDIUM, spares=1, local_mirrors=True), id="local mirrors"),
+        pytest.param(replace(MEDIUM, spares=0, recovery_h=0.5), id="recovery longer than a restart"),
+    ],
+)
+def test_closed_form_and_simulation_agree_on_waits_and_lost_hosts(inputs: Inputs) -> None:
+    strategy = migration(inputs)
+    seen = 1 - simulate(strategy, inputs, failures=60_000, seed=2).goodput
+    assert seen == pytest.approx(1 - goodput(strategy, inputs), rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("changes", "lost_min"),
+    [
+        pytest.param({"crashes": 1}, 0.5, id="a crash needs no spare"),
+        pytest.param({}, 15, id="a broken machine costs only the wait"),
+        pytest.param({"spares": 1}, 0.5, id="a spare saves the wait"),
+        pytest.param(
+            {"local_mirrors": True, "host_losses": 0.2}, 15 + 0.2 * 90, id="only a lost host rolls back"
+        ),
+    ],
+)
+def test_time_lost_per_rare_failure(changes: dict[str, Any], lost_min: float) -> None:
+    rare = replace(MEDIUM, mttf_h=1e6, spares=0, resolved=1, crashes=0, overhead=0, write_h=0)
+    inputs = replace(rare, **changes)
+    assert (1 - goodput(migration(inputs), inputs)) * 60e6 == pytest.approx(lost_min, rel=0.01)
+
+
+def test_break_even_does_not_depend_on_the_price() -> None:
+    current = strategies(MEDIUM)[0]
+    overhead = break_even_overhead(current, MEDIUM)
+    assert overhead and break_even_overhead(current, replace(MEDIUM, gpu_hour=0)) == overhead
+
+
+def test_any_overhead_beats_a_job_that_never_reaches_its_checkpoint() -> None:
+    inputs = replace(MEDIUM, interval_h=1e5, spares=0)
+    assert break_even_overhead(strategies(inputs)[0], inputs) == OVERHEAD_CEILING
 
 
 def test_ten_thousand_failures_are_simulated_with_bounded_work() -> None:
