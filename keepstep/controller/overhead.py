@@ -22,7 +22,7 @@ DRILL_ADVICE_AFTER_S = 3600.0
 
 _FOR_MIRRORS = (
     "mirrors. Give each shard a replica on another node (HSDP), which --redundancy auto does not mirror, "
-    "keep mirrors off the network with --redundancy local, or rely on checkpoints with --redundancy off"
+    "use --redundancy local if they cross the network, or rely on checkpoints with --redundancy off"
 )
 _FOR_DRILLS = "drills. Raise --drill-interval"
 _FOR_COLLECTIVES = "collectives. Issue fewer and larger ones, as with larger microbatches or buckets"

@@ -85,7 +85,7 @@ def overhead_lines(overhead: Mapping[str, Any] | None) -> list[str]:
     added = format_overhead(with_added_time(overhead)["added"])
     step_s = overhead["step_s"]
     plain_s = step_s * (1 - overhead["share"])
-    line = f"overhead: {added}, a step takes {_step_time(step_s)} instead of {_step_time(plain_s)}"
+    line = f"overhead: {added}, a step takes {_step_time(step_s)} instead of about {_step_time(plain_s)}"
     if causes := overhead_causes(overhead):
         line += f" ({causes})"
     return [line, overhead["advice"]] if overhead["advice"] else [line]

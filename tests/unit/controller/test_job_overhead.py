@@ -30,7 +30,7 @@ def test_costliest_node_and_all_drills_count():
     cheap = [report for node in range(250) for report in ten_seconds(str(node), snapshot_s=0.1, drill_s=4e-4)]
     body, log = job_after(4 * (cheap + ten_seconds(snapshot_s=0.2, mirror_s=0.05)))
     assert overhead_lines(body) == [
-        "overhead: 3.6%, a step takes 1.00 s instead of 965.0 ms (snapshots 2.1%, drills 1.0%, mirrors 0.5%)"
+        "overhead: 3.6%, a step takes 1.00 s instead of about 965.0 ms (snapshots 2.1%, drills 1.0%, mirrors 0.5%)"
     ]
     assert not log
 
@@ -45,7 +45,7 @@ def test_every_view_compares_with_the_step_without_keepstep():
     of_earlier_release = {key: body[key] for key in ("share", "by_cause", "step_s", "advice")}
     for overhead in (body, of_earlier_release):
         assert overhead_lines(overhead)[0] == (
-            "overhead: 320%, a step takes 4.20 s instead of 1.00 s (mirrors 310%, snapshots 10.0%)"
+            "overhead: 320%, a step takes 4.20 s instead of about 1.00 s (mirrors 310%, snapshots 10.0%)"
         )
         assert headline(RunStats(status={"overhead": overhead}, incidents=[]))[-1][1] == "320%"
 
