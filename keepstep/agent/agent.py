@@ -165,7 +165,13 @@ class Agent:
         self._memory_writer = MemoryWriter(
             config, self._logs, self._worker_service.fetch, self._controller.send
         )
-        self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
+        self.draining = NodeDrainer(
+            self._workers,
+            self._announcements,
+            self._controller.send,
+            self.leave,
+            self._peers.mirrors.may_be_needed,
+        )
         self._suspects = SuspectReporter(
             self._diagnostics.worker_dumps, self._workers.published, self._controller.send
         )
@@ -405,6 +411,8 @@ class Agent:
                 self._announcements.protection = action
                 for living in self._workers.living():
                     self._workers.send_to(living.number, action)
+            case act.SweepMirrors():
+                self._peers.mirrors.progress = action
             case act.AssignGpus():
                 self._assign_gpus(action)
             case Release():

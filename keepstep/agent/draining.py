@@ -1,7 +1,7 @@
 """Drains a node before it leaves the job.
 
 The agent asks the controller to migrate the node's ranks. The node is drained once none of its live workers
-runs a rank.
+runs a rank. The agent then still serves its mirrors until others have replaced them.
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ class NodeDrainer:
         announcements: AnnouncedMembership,
         send: Callable[[LeaveAnnounced], None],
         leave: Callable[[str], None],
+        holds_mirrors: Callable[[], bool],
     ) -> None:
         self.done = False  # whether all ranks had migrated when the agent left
         self._leave = leave
+        self._holds_mirrors = holds_mirrors
         self._workers = workers
         self._announcements = announcements
         self._send = send
@@ -41,20 +43,25 @@ class NodeDrainer:
             self._send(LeaveAnnounced(node=node, reason=self._reason))
 
     def default_grace_s(self) -> float:
-        """Return the time needed to migrate the slowest of this node's ranks."""
-        needed_s = (DRAIN.timeout_s(worker.segment.workload) for worker in self._workers.living())
-        return round(max(needed_s, default=DRAIN.minimum_s))
+        """Return the time needed to migrate the slowest of this node's ranks, or to move its mirrors."""
+        workloads = [worker.segment.workload for worker in self._workers.living()]
+        if self._holds_mirrors() and (newest := self._announcements.newest) is not None:
+            workloads.append(newest.workload)
+        return round(max(map(DRAIN.timeout_s, workloads), default=DRAIN.minimum_s))
 
     async def run(self, node: str, reason: str, grace_s: float) -> None:
         """Leave the job once the node is drained, or after `grace_s` seconds."""
         until_s = clock.running_s() + grace_s
-        if not self.empty:
+        if self._is_needed():
             self._reason = reason
             self.resend(node)
-        while not self.empty and clock.running_s() < until_s:
+        while self._is_needed() and clock.running_s() < until_s:
             await asyncio.sleep(POLL_INTERVAL_S)
         self.done = self.empty
         self._leave(reason)
+
+    def _is_needed(self) -> bool:
+        return not self.empty or self._holds_mirrors()
 
     @property
     def empty(self) -> bool:

@@ -494,7 +494,7 @@ class Controller:
                 self._send(action.node, action)
             case act.Probe():
                 self._send(action.by, action)
-            case act.StartBackfill() | act.StopBackfill() | act.AssignGpus():
+            case act.StartBackfill() | act.StopBackfill() | act.AssignGpus() | act.SweepMirrors():
                 self._send(action.node, action)
             case _ if isinstance(action, (*act.FOR_CHECKPOINT_SERVICE, act.SaveFromMemory)):
                 self._send(action.node, action)

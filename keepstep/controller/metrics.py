@@ -342,6 +342,11 @@ def _mirror_metrics(mirrors: Mapping[str, Any]) -> Iterator[Metric]:
         len(mirrors["uncovered_ranks"]),
     )
     yield GaugeMetricFamily(
+        "keepstep_locally_mirrored_ranks",
+        "Mirrored ranks whose mirror is on their own node, and would be lost with it.",
+        len(mirrors["local_ranks"]),
+    )
+    yield GaugeMetricFamily(
         "keepstep_mirror_memory_bytes",
         "The most host memory that all mirrors hold together.",
         mirrors["memory_bytes"],

@@ -50,6 +50,15 @@ class StartWorker:
     world_size: int = 0
 
 
+@message("SweepMirrors")
+class SweepMirrors:
+    """Tell a node without ranks the step that all ranks of `generation` hold, so that it frees older mirrors."""
+
+    node: str
+    generation: int
+    published: int
+
+
 @message("AssignGpus")
 class AssignGpus:
     """Tell a node's agent and workers the GPU of each slot, and the device index that each rank's script selects.
@@ -433,6 +442,7 @@ Action = (
     Persist
     | StartWorker
     | AssignGpus
+    | SweepMirrors
     | StandBy
     | InterruptStep
     | CheckSpare

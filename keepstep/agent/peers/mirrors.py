@@ -16,6 +16,7 @@ from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.agent.peers.queries import PeerQueries, PeerSearch
 from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.core.actions import SweepMirrors
 from keepstep.errors import WireError
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched
@@ -44,6 +45,7 @@ class MirrorService:
         self.server = MirrorServer(
             self.store, config.node, config.token, config.peer_server_tls, announcements.why_fenced
         )
+        self.progress: SweepMirrors | None = None  # stands in for `published` while no rank runs here
         self._config = config
         self._announcements = announcements
         self._published = published
@@ -66,6 +68,11 @@ class MirrorService:
         self.store.expire(self._announcements.fresh_since)
         self.server.abort_fenced()
 
+    def may_be_needed(self) -> bool:
+        """Return whether a mirrored rank has entries here. They go once a newer mirror holds a committed step."""
+        newest = self._announcements.newest
+        return newest is not None and any(rank in newest.mirrors for rank in self.store.usage())
+
     async def run(self) -> None:
         """Free obsolete mirrors and watch the host's memory, until cancelled."""
         await self._listening.wait()
@@ -74,7 +81,10 @@ class MirrorService:
             if (newest := self._announcements.newest) is None or not (held := self.store.usage()):
                 continue
             assigned = {rank for rank in held if newest.mirrors.get(rank) == self._config.node}
-            for reason in await asyncio.to_thread(self.store.sweep, assigned, self._published()):
+            published = self._published()
+            if self.progress is not None and self.progress.generation == newest.generation.number:
+                published = max(published, self.progress.published)
+            for reason in await asyncio.to_thread(self.store.sweep, assigned, published):
                 log.warning("%s", reason)
 
     async def close(self) -> None:

@@ -262,6 +262,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     lines += _backup_lines(status)
     if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
         lines.append(_mirrors_line(mirrors))
+    lines += _local_mirror_lines(status)
     if len(followers := status.get("deputies") or ()) > 1:
         lines.append(f"if the controller fails, one of {', '.join(followers)} will replace it")
     lines += [_migration_line(move) for move in status.get("moves") or ()]
@@ -282,6 +283,8 @@ def risk_lines(status: Mapping[str, Any]) -> list[str]:
     lines += _unreachable_agent_lines(status) + _backup_lines(status)
     if (mirrors := status.get("mirrors")) and mirrors["uncovered_ranks"]:
         lines.append(_mirrors_line(mirrors))
+    if len(status.get("nodes") or ()) > 1:  # nobody expects a job to survive its only host
+        lines += _local_mirror_lines(status)
     if (verification := status.get("verification")) and not verification["verified"]:
         lines.append(mode_line(status))
     lines += status.get("notices") or ()
@@ -301,6 +304,12 @@ def _mirrors_line(mirrors: Mapping[str, Any]) -> str:
     if not (uncovered := mirrors["uncovered_ranks"]):
         return line
     return f"{line}; no mirror covers {name_ranks(uncovered)} ({mirrors['reason'] or 'it is being built'})"
+
+
+def _local_mirror_lines(status: Mapping[str, Any]) -> list[str]:
+    ranks = (status.get("mirrors") or {}).get("local_ranks")
+    covered = "a crash, a hang, a broken GPU and a drain, but not a lost host"
+    return [f"local mirrors ({name_ranks(ranks)}) cover {covered}"] if ranks else []
 
 
 def _spares_line(status: Mapping[str, Any]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.core.actions import Announce, AnnounceTo, SetProtected
+from keepstep.core.actions import Announce, AnnounceTo, SetProtected, SweepMirrors
 from keepstep.core.job.protection import placement
 from keepstep.core.job.protection.mirrors import decision_pending, update_mirrors
 from keepstep.core.ranks import changed_ranks
@@ -20,6 +20,7 @@ from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
 
 INTERVAL_S = 0.1
+SWEEP_INTERVAL_S = 1.0
 
 
 def start_generation(state: JobState, generation: Generation, reason: str, now_s: float) -> None:
@@ -110,6 +111,7 @@ def broadcast_changes(state: JobState, now_s: float) -> None:
     broadcast, known = state.broadcast, state.broadcast.known
     if _tends_mirrors(state):
         update_mirrors(state, now_s)
+        _sweep_idle_nodes(state, now_s)
         changed = known is not None and _mirrors_of(known) != (
             state.mirrors.assigned(),
             decision_pending(state),
@@ -124,6 +126,21 @@ def broadcast_changes(state: JobState, now_s: float) -> None:
         if not _same_contents(broadcast.known, found):
             broadcast.next_s = now_s + INTERVAL_S
             announce(state, found.reason)
+
+
+def _sweep_idle_nodes(state: JobState, now_s: float) -> None:
+    """Send the job's progress to the nodes without ranks. The others learn it from their own workers."""
+    broadcast = state.broadcast
+    published = state.progress.published
+    if now_s < broadcast.next_sweep_s or published == broadcast.swept_step:
+        return
+    # A recovery may still lower the published step.
+    if state.newest is None or state.incident is not None or not state.mirrors.by_rank:
+        return
+    broadcast.swept_step = published
+    broadcast.next_sweep_s = now_s + SWEEP_INTERVAL_S
+    for node in sorted(state.peer_directory.connected_nodes.keys() - state.member_nodes()):
+        state.actions.append(SweepMirrors(node=node, generation=state.newest.number, published=published))
 
 
 def broadcast_due_s(state: JobState) -> float | None:

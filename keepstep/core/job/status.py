@@ -9,6 +9,7 @@ from typing import Any
 
 from keepstep.core.job.checkpoint_rules import checkpoint_status
 from keepstep.core.job.protection.backups import ranks_without_backup
+from keepstep.core.job.protection.copies import has_local_mirror
 from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
@@ -137,10 +138,17 @@ def _mirrors(state: JobState) -> dict[str, Any]:
             if mirror.covered_on in suspected:
                 reasons[rank] = f"{mirror.covered_on} does not respond"
     uncovered = sorted(reasons)
+    local = sorted(rank for rank in mirrors.by_rank if has_local_mirror(state, rank))
+    # Other mirrors can be sent again by their ranks, so their nodes are free to go.
+    needed = {*local, *mirrors.former_nodes}
+    if state.incident is not None:
+        needed.update(mirrors.by_rank.keys() - mirrors.uncovered)
     return {
         "redundancy": state.config.redundancy,
         "covered": len(mirrors.by_rank) - len(uncovered),
         "uncovered_ranks": uncovered,
+        "local_ranks": [rank for rank in local if rank not in reasons],
+        "needed_nodes": sorted({mirrors.by_rank[rank].covered_on for rank in needed}),
         "reason": reasons[uncovered[0]] if uncovered else "",
         "memory_bytes": sum(one.memory_bytes for one in mirrors.by_rank.values() if one.node),
         "step_bytes": sum(one.step_bytes for one in mirrors.by_rank.values() if one.node),

@@ -32,6 +32,13 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     if mirrored:
         parts.append(_mirrored(table["world_size"], mirrors["mirrored_ranks"], mirrors["local_ranks"]))
     level = "warning" if exposed else "info"
+    has_alternative = table["nodes"] > 1 or mirrors.get("redundancy") == "local"
+    if has_alternative and not set(mirrors["local_ranks"]).isdisjoint(table["without_twin"]):
+        parts.append(f"losing such a node would roll all ranks back to {_rollback_target(table)}")
+        # A finished job's table has no settings.
+        if mirrors.get("redundancy") and not table.get("checkpoints"):
+            level = "warning"
+            parts[-1] += ", or end the job: set --checkpoint-dir"
     if has_other_state:
         parts.append(
             f"per-rank state: {size(records['bytes'])} of other tensors on a rank, with no known replica"

@@ -13,6 +13,9 @@ from keepstep.core.types import Exclusion
 SETTLE_S = 3.0  # an agent that is restarted on its node needs no replacement
 JOIN_TIMEOUT_S = 300.0
 HEALTHY_NODE_WAIT_S = 30.0  # then a repaired machine is better than none
+# The new mirrors of ranks that have moved hold a committed step after this many more, unless the job stands still.
+HANDOVER_STEPS = 2
+HANDOVER_TIMEOUT_S = 600.0
 FIRST_RETRY_S, MAX_RETRY_S = 30.0, 600.0
 
 
@@ -22,11 +25,13 @@ class JoinedNode:
 
     Attributes:
         usable_slots: The slots that are neither quarantined nor on a drained node.
+        serves_mirrors: Whether a rank may have to be rebuilt from it. The controller's timeouts limit how long.
     """
 
     usable_slots: int
     lost: bool = False
     has_ranks: bool = False
+    serves_mirrors: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +73,14 @@ class ReleaseNode:
     reason: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Handover:
+    """A node whose mirrors were just replaced is kept until the first of these limits."""
+
+    until_step: int
+    until_s: float
+
+
 class Replenisher:
     """Compares the job's nodes with its original allocation.
 
@@ -83,6 +96,7 @@ class Replenisher:
         self._retry_s = 0.0
         self._delay_s = FIRST_RETRY_S
         self._lacking_since_s: float | None = None  # unlike `_short_since_s`, this ignores queued requests
+        self._mirror_nodes: dict[str, _Handover | None] = {}  # None while the node serves mirrors
 
     @property
     def lacks_nodes(self) -> bool:
@@ -100,16 +114,22 @@ class Replenisher:
         self._retry_s = 0.0
 
     def step(
-        self, members: Mapping[str, JoinedNode], requests: Sequence[NodeRequest], now_s: float
+        self,
+        members: Mapping[str, JoinedNode],
+        requests: Sequence[NodeRequest],
+        now_s: float,
+        published: int = 0,
     ) -> list[RequestNode | ReleaseNode]:
-        """Return what to do, given the job's nodes and its open requests, oldest first."""
+        """Return what to do, given the job's nodes, its open requests (oldest first) and its published step."""
+        self._track_mirror_nodes(members, published, now_s)
         actions: list[RequestNode | ReleaseNode] = []
         kept = []
         for request in requests:
-            if reason := self._why_useless(request, members, now_s):
-                actions.append(ReleaseNode(id=request.id, reason=reason))
-            else:
+            reason = self._why_useless(request, members, now_s)
+            if reason is None:
                 kept.append(request)
+            elif request.node not in self._mirror_nodes:
+                actions.append(ReleaseNode(id=request.id, reason=reason))
         joining = sum(self._is_joining(name, members, now_s) for name in self._allocated)
         joining += sum(request.node not in members for request in kept)
         usable = sum(member.usable_slots for member in members.values() if not member.lost)
@@ -126,10 +146,25 @@ class Replenisher:
             self._retry_s, self._delay_s = 0.0, FIRST_RETRY_S
         for request in sorted(kept, key=lambda one: not one.node)[::-1]:  # queued and newest first
             member = members.get(request.node, JoinedNode(usable_slots=self._slots))
-            if not member.has_ranks and missing + member.usable_slots <= 0:
+            is_needed = member.has_ranks or request.node in self._mirror_nodes
+            if not is_needed and missing + member.usable_slots <= 0:
                 missing += member.usable_slots
                 actions.append(ReleaseNode(id=request.id, reason="the job has enough nodes again"))
         return actions
+
+    def _track_mirror_nodes(self, members: Mapping[str, JoinedNode], published: int, now_s: float) -> None:
+        fresh = _Handover(until_step=published + HANDOVER_STEPS, until_s=now_s + HANDOVER_TIMEOUT_S)
+        earlier = self._mirror_nodes
+        self._mirror_nodes = {}
+        for name, member in members.items():
+            if member.lost:
+                continue
+            if member.serves_mirrors:
+                self._mirror_nodes[name] = None
+            elif name in earlier:
+                handover = earlier[name] or fresh
+                if published < handover.until_step and now_s < handover.until_s:
+                    self._mirror_nodes[name] = handover
 
     def _is_joining(self, name: str, members: Mapping[str, JoinedNode], now_s: float) -> bool:
         return name not in members and now_s - self._expected_s.setdefault(name, now_s) < JOIN_TIMEOUT_S

@@ -122,6 +122,8 @@ class BroadcastState:
     known: Announce | None = None
     next_s: float = 0.0  # earliest next broadcast, except for a new generation
     due_s: float | None = None
+    swept_step: int = 0  # of the last `SweepMirrors`
+    next_sweep_s: float = 0.0
 
     def forget(self) -> None:
         self.known = None

@@ -72,7 +72,9 @@ class Replacements:
             avoided = self._machines_to_avoid(members, [Exclusion(**row) for row in status["exclusions"]])
             if self._rejection and avoided != self._avoided_at_rejection:
                 self._replenisher.retry_at_once()
-            for action in self._replenisher.step(members, self._requests, time.monotonic()):
+            for action in self._replenisher.step(
+                members, self._requests, time.monotonic(), status.get("published", 0)
+            ):
                 self._list_s = 0.0
                 if isinstance(action, ReleaseNode):
                     self._log_line(f"{action.reason}: cancelling Slurm job {action.id}", "info")
@@ -164,6 +166,7 @@ class Replacements:
 def members_of(status: Mapping[str, Any]) -> dict[str, JoinedNode]:
     """Return the nodes of a live status, by name."""
     quarantined = Counter(one["node"] for one in status["kept_out"])
+    mirror_nodes = set((status.get("mirrors") or {}).get("needed_nodes", ()))
     return {
         one["node"]: JoinedNode(
             usable_slots=0
@@ -171,6 +174,7 @@ def members_of(status: Mapping[str, Any]) -> dict[str, JoinedNode]:
             else max(0, one["slots"] - quarantined[one["node"]]),
             lost=one["state"] == AgentConnectionState.LOST,
             has_ranks=bool(one["ranks"]),
+            serves_mirrors=one["node"] in mirror_nodes,
         )
         for one in status["nodes"]
     }

@@ -49,6 +49,7 @@ class PeerDirectory:
         self._peers: Mapping[str, str] = {}
         self._backups: Mapping[str, str] = {}
         self._mirror_nodes: Mapping[int, str] = {}
+        self._former_mirror_nodes: Mapping[int, str] = {}
         self.mirrors_pending = True  # the controller has not decided yet which ranks are mirrored
 
     def note(self, announce: Announce) -> None:
@@ -59,6 +60,7 @@ class PeerDirectory:
             self._number = announce.generation.number
             self._peers, self._backups = announce.peers, announce.backups_of(self._identity.node)
             self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
+            self._former_mirror_nodes = announce.former_mirrors
 
     @property
     def has_mirrors(self) -> bool:
@@ -68,6 +70,10 @@ class PeerDirectory:
     def mirror_node(self, rank: int) -> str:
         """Return the node that is to hold the mirror of `rank`, or "" if the rank is not mirrored."""
         return self._mirror_nodes.get(rank, "")
+
+    def covering_node(self, rank: int) -> str:
+        """Like `mirror_node`, but return the previous node while the mirror moves."""
+        return self._former_mirror_nodes.get(rank) or self.mirror_node(rank)
 
     @property
     def backups(self) -> list[PeerRoute]:

@@ -112,6 +112,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--muon", action="store_true", help="an optimizer that gathers sharded matrices")
     parser.add_argument("--local-total", action="store_true", help="register a value that differs by rank")
     parser.add_argument("--per-rank", action="store_true", help="change per-rank state after the update")
+    parser.add_argument("--frozen", type=int, default=64, help="elements of a constant parameter")
     parser.add_argument("--permit", type=Path, help="pause before the step number in this file")
     return parser.parse_args()
 
@@ -123,7 +124,7 @@ def main() -> None:
     run = keepstep.init(arguments.backend, symmetric=arguments.symmetric)
     torch.manual_seed(7)
     net = Net(WIDTH, 2, norm=layout in ("fsdp", "single"), sparse=False)
-    net.frozen = nn.Parameter(torch.ones(64), requires_grad=False)
+    net.frozen = nn.Parameter(torch.ones(arguments.frozen), requires_grad=False)
     net.register_buffer("large", torch.ones(80_000))  # too large for the state record
     net.to(run.device)
     pipeline = Pipeline(net, run.world_size) if layout == "pipeline" else None

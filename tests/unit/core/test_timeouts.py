@@ -85,7 +85,7 @@ def test_impossible_measurements_are_rejected(workload: Workload) -> None:
 
 
 def test_drain_grace_scales(session: Any) -> None:
-    draining = NodeDrainer(SimpleNamespace(living=lambda: [session]), None, print, print)
+    draining = NodeDrainer(SimpleNamespace(living=lambda: [session]), None, print, print, lambda: False)
     assert draining.default_grace_s() == 20
     session.segment.workload = LARGE
     assert draining.default_grace_s() == 1390

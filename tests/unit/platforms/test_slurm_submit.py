@@ -246,6 +246,8 @@ def test_drained_nodes_and_quarantined_slots_are_not_usable() -> None:
     nodes = [{"node": name, "state": "connected", "slots": 2, "ranks": []} for name in "abc"]
     members = members_of({"nodes": nodes, "draining": {"a": "fan"}, "kept_out": [{"node": "b", "slot": 1}]})
     assert [member.usable_slots for member in members.values()] == [0, 1, 2]
+    members = members_of({"nodes": nodes, "draining": {}, "kept_out": [], "mirrors": {"needed_nodes": ["b"]}})
+    assert [name for name, member in members.items() if member.serves_mirrors] == ["b"]
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,14 @@ def mirror_nodes(state: JobState, rank: int, covered_on: Mapping[int, str] | Non
     return found
 
 
+def has_local_mirror(state: JobState, rank: int) -> bool:
+    """Return whether the mirror that covers a rank is on the node that runs it, or last ran it."""
+    mirror = state.mirrors.by_rank.get(rank)
+    writers = state.mirrors.ranks_seen or (state.newest.ranks if state.newest else ())
+    worker = state.members.workers.get(writers[rank]) if mirror and writers else None
+    return mirror is not None and worker is not None and mirror.covered_on == worker.node
+
+
 def agents_hold_all_ranks(state: JobState) -> bool:
     """Return whether each rank should have a mirror, or tensors that were stashed before a restart in place."""
     mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident

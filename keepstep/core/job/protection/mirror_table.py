@@ -22,7 +22,9 @@ def mirror_summary(
         "redundancy": redundancy,
         "mirrored_ranks": list(assigned),
         "uncovered_ranks": sorted(rank for rank, mirror in mirrors.items() if not mirror.covered_on),
-        "local_ranks": [rank for rank, mirror in assigned.items() if mirror.node == nodes.get(rank)],
+        "local_ranks": [
+            rank for rank, mirror in assigned.items() if (mirror.covered_on or mirror.node) == nodes.get(rank)
+        ],
         "nodes": len(memory),
         "memory_bytes": memory.total(),
         "node_memory_bytes": max(memory.values(), default=0),

@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from itertools import chain, filterfalse, takewhile
 
-from keepstep.core.job.protection.copies import survives_without_nodes
+from keepstep.core.job.protection.copies import has_local_mirror, mirror_nodes, survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.node_groups import NodeGroup
@@ -27,7 +27,8 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
 
     A rank's own migration target is preferred, and spares behind bad or slow links come last. Otherwise prefer
     hot to warm, then a node without the rank's mirror, then distance from the lost node, from the rank's replicas
-    and from its previous node, then age.
+    and from its previous node, then age. A rank with a local mirror prefers that node instead, where it is rebuilt
+    without the network.
     """
     usable = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else spares
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
@@ -45,6 +46,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
         replica_ranks = state.replicas_of(rank)
         few = replica_ranks if len(replica_ranks) <= MAX_REPLICAS_CONSIDERED else []
         near = [node for replica in few if (node := state.node_of_rank(replica))]
+        is_local = has_local_mirror(state, rank)
         _, best = min(
             (
                 (
@@ -53,7 +55,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
                     state.impairment(name),
                     name in state.spare_pool.links.slow,
                     not hot,
-                    _holds_mirror(state, name, rank),
+                    _holds_mirror(state, name, rank) != is_local,
                     _nearness(state, name, dead),
                     _nearness(state, name, near),
                     _nearness(state, name, previous_node),
@@ -139,8 +141,12 @@ def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
     if not colocated:
         return []
     names = ", ".join(sorted(nodes))
+    # The agents stay, and serve their mirrors. But a mirror leaves some tensors to the ranks of another node.
+    has_peers = not nodes.issuperset(state.member_nodes())
     alone = [
-        places[number] for number in colocated if not survives_without_nodes(state, places[number], nodes)
+        rank
+        for rank in map(places.__getitem__, colocated)
+        if not survives_without_nodes(state, rank, nodes) and not (has_peers and mirror_nodes(state, rank))
     ]
     if alone:
         ranks = ", ".join(map(str, sorted(alone)))

@@ -21,7 +21,7 @@ table_storages: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
 
 def why_too_large(redundancy: str) -> str | None:
     """Return why the tables cost too much to protect, unless the job has asked for mirrors."""
-    if not table_storages or redundancy == "mirror":
+    if not table_storages or redundancy in ("local", "mirror"):
         return None
     size_bytes = sum(storage.nbytes() for storage in table_storages)
     if size_bytes <= MAX_DEFAULT_BYTES:

@@ -112,7 +112,7 @@ class MirrorLookup:
         The controller decides how long that node gets. When it gives the node up, it withdraws its address.
         """
         session = self._session
-        node = session.directory.mirror_node(rank)
+        node = session.directory.covering_node(rank)
         if any(reader.node == node for reader in self._readers):
             return
         deadline_s = clock.running_s() + timeout_s(session, "members")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+import pytest
+
 from keepstep.core.scheduling.replenishment import (
     FIRST_RETRY_S,
     HEALTHY_NODE_WAIT_S,
@@ -115,3 +117,25 @@ def test_machine_is_repaired_once_it_is_in_service_after_an_outage_or_a_reboot()
     assert not (in_repair := with_repair_progress(BROKEN, down)).repaired
     assert with_repair_progress(in_repair, up).repaired
     assert with_repair_progress(BROKEN, replace(up, boot_s=2000)).repaired
+
+
+@pytest.mark.parametrize(
+    ("member", "now_s", "published"), [(DRAINED, 9001.0, 7), (DRAINED, 9600.0, 5), (LOST, 9001.0, 5)]
+)
+def test_a_node_is_kept_until_its_mirrors_are_replaced(
+    member: JoinedNode, now_s: float, published: int
+) -> None:
+    replenisher = Replenisher("abc", 8, 0.0)
+    serving = WHOLE | {"d": replace(DRAINED, serves_mirrors=True)}
+    assert not replenisher.step(serving, [GRANTED], 0.0, 5)
+    assert not replenisher.step(serving, [GRANTED], 8000.0, 5)
+    assert not replenisher.step(WHOLE | {"d": DRAINED}, [GRANTED], 9000.0, 5)
+    assert not replenisher.step(WHOLE | {"d": IDLE}, [GRANTED], 9000.5, 6)
+    (action,) = replenisher.step(WHOLE | {"d": member}, [GRANTED], now_s, published)
+    assert action.id == GRANTED.id
+
+
+def test_a_node_that_only_serves_mirrors_does_not_block_its_replacement() -> None:
+    job = Job()
+    job.replenisher = Replenisher("a", 8, 0.0)
+    assert job.settled({"a": LOST, "d": replace(DRAINED, serves_mirrors=True)}, [GRANTED]) == ["+"]

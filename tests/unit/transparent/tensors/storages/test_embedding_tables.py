@@ -30,6 +30,7 @@ def test_large_tables_need_mirrors_to_be_requested():
     tables.append(create_tables(weights_host=2))
     assert "--redundancy mirror" in embedding_tables.why_too_large("auto")
     assert not embedding_tables.why_too_large("mirror")
+    assert not embedding_tables.why_too_large("local")
 
 
 def test_tables_in_unified_memory_end_protection():
