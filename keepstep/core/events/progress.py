@@ -52,9 +52,9 @@ class MirrorChanged(ResentEvent):
     """The condition of a rank's mirror changed.
 
     Attributes:
-        node: The assigned node, to which the worker writes.
+        node: The assigned node.
         covered_on: The node whose mirror reaches the rank's last committed step, or empty if none does. It is
-            the previous node while a new mirror is being built.
+            the previous node while a new mirror is being built, or if the worker stays there after a `failure`.
         failure: "unreachable" if `node` does not acknowledge in time, "refused" if it has too little memory, or
             "unsupported" if the rank's state cannot be mirrored. `reason` has the details.
         memory_bytes: The most that the mirror holds.
@@ -63,6 +63,9 @@ class MirrorChanged(ResentEvent):
         required: The rank has state that its replicas lack, and needs a mirror from now on.
         delay_percent: How much longer a step takes because it waits for the mirror. 0 unless that exceeds 5%.
         bytes_per_s: The rate of sending during that measurement.
+        step_s: The duration of a step in it, including the wait. 0 until `node` has been measured.
+        network: "slow" if a lack of bandwidth keeps causing the delay, or "slow_at_first" if it has done so in the
+            few steps that were measured yet.
     """
 
     worker: int
@@ -77,3 +80,5 @@ class MirrorChanged(ResentEvent):
     required: bool = False
     delay_percent: int = 0
     bytes_per_s: int = 0
+    step_s: float = 0.0
+    network: Literal["", "slow_at_first", "slow"] = ""

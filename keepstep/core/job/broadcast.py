@@ -145,7 +145,9 @@ def _sweep_idle_nodes(state: JobState, now_s: float) -> None:
 
 def broadcast_due_s(state: JobState) -> float | None:
     """Return when `broadcast_changes` must run."""
-    marks = (state.broadcast.due_s, state.mirrors.due_s if _tends_mirrors(state) else None)
+    marks = [state.broadcast.due_s]
+    if _tends_mirrors(state):
+        marks += [state.mirrors.due_s, state.mirrors.locality.due_s]
     return min((mark for mark in marks if mark is not None), default=None)
 
 

@@ -25,6 +25,7 @@ from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
+from keepstep.core.state.mirrors import MirrorLocality
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
 from keepstep.core.state.suspicions import GivenUpNode
 
@@ -233,6 +234,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             state.protection.replicas = ReplicaTable.load(body)
         case "mirrors":
             state.mirrors.restore(body)
+        case "mirror_locality":
+            state.mirrors.locality = MirrorLocality.from_note(body, clock_shift_s)
         case "setup_over":
             state.resize.trained_size = state.config.world_size
             resumed = state.transparent and state.start_step  # such a job has no steps of setup

@@ -298,6 +298,12 @@ class CheckpointState:
         self._serial = max(self._serial + 1, int(now_s * 1000))
         return self._serial
 
+    def save_soon(self, now_s: float) -> None:
+        """Have the next step saved, unless a save is running."""
+        if not self.saves:
+            self.next_s = now_s
+            self.urgent = True
+
     def cancel_search(self) -> None:
         self.search = None
 

@@ -297,7 +297,7 @@ class JobState:
 
     def forget_shards(self) -> None:
         """Clear the known shards and their mirrors when all ranks restart."""
-        self.mirrors = Mirrors()
+        self.mirrors = Mirrors(locality=self.mirrors.locality.after_restart(self.config.world_size))
         self.protection.shards.clear()
         self.protection.replicas = ReplicaTable(self.config.world_size)
         # This cache is keyed by the number of shards, which may be the same again.

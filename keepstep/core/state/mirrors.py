@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
+
+from keepstep.core.events import MirrorChanged
 
 ABOUT = "mirrors"  # `about` value of the ledger note that stores changed mirrors
+# Workers sum their waits over windows that have both. In six steps, a mirror renews each of its bases.
+MIRROR_WINDOW_STEPS = 6
+MIRROR_WINDOW_S = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +32,94 @@ class MirrorState:
     step_bytes: int = 0
     interval: int = 0
     required: bool = False
+
+
+class MoveProgress(NamedTuple):
+    """The number of mirrors that are moving, and since when."""
+
+    moving: int
+    step: int
+    at_s: float
+
+
+@dataclass(slots=True, kw_only=True)
+class MirrorLocality:
+    """The mirrors that `auto` has taken off the network. The ledger omits what workers report again.
+
+    Attributes:
+        local: The ranks whose mirrors belong on their own nodes, until `trial_s`.
+        unproven: Those whose move has yet to make the steps faster than `network_step_s`.
+        returning: The ranks that try the network again.
+        delay_percent: How much longer the network made a step.
+        trials: How often the interval between attempts has doubled.
+        stay_until_s: After a move that failed or did not help, no mirror leaves the network before this time.
+        slow: Rank -> its report of a slow network. There have been some since `slow_since_s`.
+        due_s: Until then, further reports are gathered.
+        has_news: Whether one has arrived since the last warning was considered.
+        quiet_s: Until then, a save may explain those reports.
+        measured: The `unproven` ranks that have timed their steps. The last has found `local_step_s`.
+    """
+
+    local: set[int] = field(default_factory=set)
+    unproven: set[int] = field(default_factory=set)
+    returning: set[int] = field(default_factory=set)
+    delay_percent: int = 0
+    network_step_s: float = 0.0
+    trials: int = 0
+    trial_s: float = 0.0
+    stay_until_s: float = 0.0
+    slow: dict[int, MirrorChanged] = field(default_factory=dict)
+    slow_since_s: float = 0.0
+    due_s: float | None = None
+    has_news: bool = False
+    quiet_s: float = 0.0
+    measured: set[int] = field(default_factory=set)
+    local_step_s: float = 0.0
+    progress: MoveProgress | None = None
+
+    def forget(self, rank: int) -> None:
+        """Expect no further report from a rank that has no mirror."""
+        self.slow.pop(rank, None)
+        for ranks in (self.unproven, self.measured, self.returning):
+            ranks.discard(rank)
+
+    def end_comparison(self) -> None:
+        self.unproven.clear()
+        self.measured.clear()
+
+    def after_restart(self, world_size: int) -> MirrorLocality:
+        """Return the decisions without the reports. New workers find the same network."""
+        kept = self.from_note(self.note(), 0.0)
+        for ranks in (kept.local, kept.unproven, kept.returning):
+            ranks.intersection_update(range(world_size))
+        return kept
+
+    def note(self) -> dict[str, Any]:
+        """Return the decisions as a ledger note."""
+        return {
+            "about": "mirror_locality",
+            "local": sorted(self.local),
+            "unproven": sorted(self.unproven),
+            "returning": sorted(self.returning),
+            "delay_percent": self.delay_percent,
+            "network_step_s": self.network_step_s,
+            "trials": self.trials,
+            "trial_s": self.trial_s,
+            "stay_until_s": self.stay_until_s,
+        }
+
+    @staticmethod
+    def from_note(body: Mapping[str, Any], clock_shift_s: float) -> MirrorLocality:
+        return MirrorLocality(
+            local=set(body["local"]),
+            unproven=set(body["unproven"]),
+            returning=set(body["returning"]),
+            delay_percent=body["delay_percent"],
+            network_step_s=body["network_step_s"],
+            trials=body["trials"],
+            trial_s=body["trial_s"] + clock_shift_s,
+            stay_until_s=body["stay_until_s"] + clock_shift_s,
+        )
 
 
 @dataclass(slots=True)
@@ -53,6 +146,7 @@ class Mirrors:
     """
 
     by_rank: dict[int, MirrorState] = field(default_factory=dict)
+    locality: MirrorLocality = field(default_factory=MirrorLocality)
     uncovered: set[int] = field(default_factory=set)
     former_nodes: dict[int, str] = field(default_factory=dict)
     unreachable_s: dict[int, float] = field(default_factory=dict)
@@ -94,6 +188,8 @@ class Mirrors:
         if (before.node if before else "") != (mirror.node if mirror else ""):
             self._assigned = None
             self.unreachable_s.pop(rank, None)
+            if mirror is None or not mirror.node:
+                self.locality.forget(rank)
         self._unsaved.add(rank)
 
     def review_all(self) -> None:

@@ -30,7 +30,6 @@ from keepstep.worker.session.recovery.mirror_lookup import MirrorLookup
 from keepstep.worker.session.session import Session
 
 ARGUMENTS = "optimizer.step() is called with a closure and further arguments, which a replacement could not pass again"
-_NODES_PER_STEP = 2  # a new assignment ends the wait for the old mirror
 
 
 class TransparentMirror:
@@ -115,15 +114,11 @@ class TransparentMirror:
         if point.has_arguments:
             self._mirror.note_arguments(optimizer)
         self._logged_step = lineage.step
-        for _ in range(_NODES_PER_STEP):
-            node = self._assignment.node
-            self._mirror.log_update(
-                lineage, optimizer, attachments=contents, deferred=defers_update(point.optimizer)
-            )
-            self.covered = lineage in self._mirror.reachable
-            self._note_failure()
-            if self.covered or self._assignment.node == node:
-                break
+        self._mirror.log_update(
+            lineage, optimizer, attachments=contents, deferred=defers_update(point.optimizer)
+        )
+        self.covered = lineage in self._mirror.reachable
+        self._note_failure()
 
     def after_update(self, *, described: bool) -> None:
         """Call once the update is counted, and after a restore.

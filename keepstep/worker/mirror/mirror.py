@@ -27,11 +27,13 @@ from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, Unsu
 from keepstep.worker.mirror.shard.structure import PendingDescription
 from keepstep.worker.mirror.survey import ShardSurvey, ShardSurveyor
 from keepstep.worker.mirror.transport.client import MirrorClient
+from keepstep.worker.mirror.transport.delay import MirrorDelay
 from keepstep.worker.mirror.transport.uplink import Assignment, Uplink
 from keepstep.worker.process import overhead
 
 ACK_TIMEOUT_S = 8.0  # after an outage of three seconds, TCP's next retransmission can come at 6.6 s
 _DIGEST_WAIT_S = 5.0
+_NODES_PER_STEP = 3  # the old one, a newly assigned one, and the old one again if that fails
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
 _ARGUMENTS = "is called with arguments"
 
@@ -49,6 +51,8 @@ class Coverage:
     interval: int = 0
     delay_percent: int = 0
     bytes_per_s: int = 0
+    step_s: float = 0.0
+    network: Any = ""
 
 
 class ShardMirror:
@@ -67,6 +71,7 @@ class ShardMirror:
         resumes_script: A replacement continues the script at the update, as in transparent mode. Each step
             then has one optimizer, and `begin_step` directly follows its update.
         during_backward: Send gradients from hooks on the parameters.
+        own_node: The node that runs the rank.
 
     Attributes:
         inexact_reason: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
@@ -85,13 +90,14 @@ class ShardMirror:
         cancelled: Callable[[], bool] = lambda: False,
         resumes_script: bool = False,
         during_backward: bool = True,
+        own_node: str = "",
     ) -> None:
         self._shard = shard
         self._codec = codec
         self._on_change = on_change
         self._resumes_script = resumes_script
         self._during_backward = during_backward
-        self._uplink = Uplink(client, timeout_s, cancelled)
+        self._uplink = Uplink(client, timeout_s, cancelled, own_node)
         self._observer = ReplayObserver(codec, collectives, client.warn)
         self.coverage = Coverage()
         self.inexact_reason = ""
@@ -134,8 +140,11 @@ class ShardMirror:
 
     @property
     def reachable(self) -> tuple[Lineage, ...]:
-        """The lineages that the mirror has acknowledged."""
-        return self._uplink.reachable()
+        """The lineages that the mirror has acknowledged. After a move, the earlier ones are on its former node."""
+        uplink = self._uplink
+        step = 0 if self._lineage is None else self._lineage.step
+        earlier = [lineage for lineage in uplink.former_lineages if lineage.step == step - 1]
+        return tuple(dict.fromkeys([*earlier, *uplink.reachable()]))
 
     @property
     def digest(self) -> str:
@@ -161,7 +170,7 @@ class ShardMirror:
         """Continue where the rank's previous worker ended. Call after `rebuild`, before `begin_step`."""
         self._finish_check()
         self._observer.findings, self._observer.prediction = rebuilt.findings, None
-        self._uplink.obsolete.add(rebuilt.node)
+        self._uplink.inherit(rebuilt.node)
         self._rebuilt, self._lineage, self._next = rebuilt, None, None
         self.coverage = replace(self.coverage, covered_on=rebuilt.node)
 
@@ -204,7 +213,11 @@ class ShardMirror:
         self._attached.note(attachments or {})
         self._unhook()
         if self._lineage is not None and lineage.step == self._lineage.step + 1:
-            self._guarded(lambda: self._log_update(lineage, optimizer, extra, attachments or {}, deferred))
+            work = functools.partial(self._log_update, lineage, optimizer, extra, attachments or {}, deferred)
+            for _ in range(_NODES_PER_STEP):
+                self._guarded(work)
+                if not self._uplink.is_redirected or lineage in self.reachable:
+                    break
         return bool(self.coverage.covered_on) and self._next is not None
 
     def before_optimizer(self, optimizer: Optimizer) -> None:
@@ -228,7 +241,7 @@ class ShardMirror:
         """Wait, with a bound, until everything that was sent is acknowledged. Returns whether it is."""
         self._finish_check()
         done = self._uplink.flush()
-        self._report(flushed=done and bool(self.reachable))
+        self._report(flushed=done and bool(self._uplink.reachable()))
         return done
 
     def close(self) -> None:
@@ -245,7 +258,7 @@ class ShardMirror:
         survey = self._surveyor.survey(shard)
         check = self._end_update(survey, followed=followed)
         description = survey.describe(shard)
-        layout = self._prepare(shard, survey)
+        layout = self._prepare(shard, survey, at_barrier=False)
         late_check = check if check is not None and self._can_check_later(check, description) else None
         wrong = [] if check is None or late_check is not None else self._conclude(check)
         self._update_estimate(shard, survey)
@@ -261,6 +274,7 @@ class ShardMirror:
                 self._late_check = AfterCopies([*late_check.copies, *description.copies], work, self._lock)
             if self.inexact_reason:
                 self._uplink.flush()  # until then, the mirror would rebuild a wrong state
+                self._uplink.discard_obsolete()  # and so would one that it has just left
         assert self._gradients is not None
         # Hooks send only copies, so they have no work if the gradients are on the host and are read in place.
         if self._during_backward and not (survey.is_on_host and self._uplink.avoids_host_copies):
@@ -428,7 +442,7 @@ class ShardMirror:
         survey = self._surveyor.survey(shard)
         observer = self._observer
         changed = observer.changes(survey.fingerprinter.take())
-        layout = self._prepare(shard, survey)
+        layout = self._prepare(shard, survey, at_barrier=True)
         owner = None if optimizer is None else shard.owner_of(optimizer)
         members = shard.wrappers.get(owner or "", ())
         prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
@@ -522,7 +536,7 @@ class ShardMirror:
 
     # ---- set-up and reports ---------------------------------------------------------------------
 
-    def _prepare(self, shard: Shard, survey: ShardSurvey) -> ShardLayout:
+    def _prepare(self, shard: Shard, survey: ShardSurvey, *, at_barrier: bool) -> ShardLayout:
         """Follow changes of the shard's tensors and of the assignment."""
         if self._layout is None or self._layout.signature != survey.signature:
             if self._gradients is not None:
@@ -533,7 +547,9 @@ class ShardMirror:
         assert self._lineage is not None
         assert self._gradients is not None
         self._uplink.step = self._lineage.step
-        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached.memory_bytes)
+        inherited = self._uplink.connect(
+            lambda: self._estimate.memory_bytes + self._attached.memory_bytes, at_barrier=at_barrier
+        )
         if inherited is not None:
             self._log = RebuildPlanLog(
                 self._uplink, lambda: self._observer.findings, read_index(inherited)[0]
@@ -576,6 +592,7 @@ class ShardMirror:
                 (f"{owner} {why}" for owner, why in findings.unreplayable.items()), findings.unpredictable
             )
         cost = self._estimate
+        delay = uplink.delay.result if uplink.failed_move is None else MirrorDelay()
         coverage = Coverage(
             uplink.node,
             "" if failure else covered_on,
@@ -584,9 +601,13 @@ class ShardMirror:
             cost.memory_bytes + self._attached.memory_bytes,
             cost.traffic_bytes + self._attached.traffic_bytes,
             cost.period,
-            uplink.delay.percent,
-            uplink.delay.bytes_per_s,
+            delay.delay_percent,
+            delay.bytes_per_s,
+            delay.step_s,
+            delay.network,
         )
+        if (move := uplink.failed_move) is not None:
+            coverage = replace(coverage, node=move.node, failure=move.failure, reason=move.reason)
         if uplink.node and coverage != self.coverage:
             self.coverage = coverage
             self._on_change(coverage)
@@ -624,8 +645,7 @@ class ShardMirror:
         if self._gradients is not None:
             self._gradients.pause()
             self._retired.append(self._gradients)
-        self._uplink.close()
-        self._uplink.node = ""
+        self._uplink.stop()
         self._layout = self._gradients = self._log = self._next = self._observer.prediction = None
         self.coverage = Coverage()
 

@@ -161,7 +161,7 @@ def test_job_on_the_management_network_of_two_machines_says_what_it_lacks(tmp_pa
     with training(tmp_path, 2, *one_rank, environment={"GLOO_SOCKET_IFNAME": "ib9"}) as job:
         launcher = job.launchers["node0"]
         permit(tmp_path, STEPS)
-        slow = r"mirrors delay each step by \d+%: .* to node\d \(10\.1\.\d\.1\) at [\d.]+ \w+/s\. Select a faster network"
+        slow = r"mirrors delay each step by at least \d+%: .* to node\d \(10\.1\.\d\.1\) at [\d.]+ \w+/s\. Select a faster network"
         job.until(lambda: re.search(slow, launcher.output), "the warning")
         assert "ignoring GLOO_SOCKET_IFNAME=ib9" in launcher.output
         assert "no controller failover, because that needs two machines besides" in launcher.output

@@ -2,7 +2,7 @@
 
 With `--redundancy auto` a rank is mirrored if the mirror would survive a failure that no replica survives: it has
 no replica, its replicas share its node and another node exists, or it reports state that they lack.
-`--redundancy local` mirrors the same ranks, each on its own node.
+`--redundancy local` mirrors the same ranks, each on its own node. So does `auto` on a slow network.
 Agents decide whether their memory allows one. A failed mirror is logged and never stops training.
 """
 
@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import chain, islice
 
 from keepstep.core.events import AgentJoined, MirrorChanged
+from keepstep.core.job.protection.mirror_locality import advance_locality, note_delay
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
@@ -40,7 +41,7 @@ def decision_pending(state: JobState) -> bool:
 
 def prefers_own_node(state: JobState, rank: int) -> bool:
     """Return whether a rank's mirror belongs in its own agent. Add the rank to `review` when this changes."""
-    return state.config.redundancy == "local"
+    return state.config.redundancy == "local" or rank in state.mirrors.locality.local
 
 
 def mirror_helps(nodes: Iterable[str], *, several_nodes: bool) -> bool:
@@ -57,6 +58,7 @@ def update_mirrors(state: JobState, now_s: float) -> None:
     before = mirrors.assigned()
     _notice_nodes(state, now_s)
     _expire_refusals(state, now_s)
+    advance_locality(state, now_s)
     # Until a planned switch, the sources still write the mirrors.
     if mirrors.ranks_seen is not newest.ranks and not (state.moves.pending and mirrors.ranks_seen):
         moved = (
@@ -104,7 +106,10 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     current = event.node == mirror.node  # else it has not received its new assignment yet
     if current:
         mirror = replace(mirror, failure=event.failure, reason=event.reason[:MAX_REASON_CHARS])
-        if event.failure == "refused" and event.node not in mirror.refused_by:
+        # When many mirrors change places, each one that moves makes room for another, whose worker keeps asking.
+        is_moving = event.rank in mirrors.locality.local or event.rank in mirrors.locality.returning
+        awaits_room = is_moving and bool(covered_on) and covered_on not in state.moves.draining
+        if event.failure == "refused" and event.node not in mirror.refused_by and not awaits_room:
             mirror = replace(mirror, refused_by=(*mirror.refused_by, event.node))
         if event.failure == "unreachable":
             mirrors.unreachable_s.setdefault(event.rank, now_s)
@@ -119,8 +124,8 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     if 0 < mirrors.logged_step_bytes < mirror.step_bytes / LOGGED_GROWTH:
         mirrors.logged_step_bytes = mirror.step_bytes
         state.log(f"rank {event.rank} now sends up to {size(mirror.step_bytes)} per step to its mirror")
-    if current and event.delay_percent > 2 * mirrors.logged_delay_percent:
-        _warn_slow(state, event)
+    if current:
+        note_delay(state, event, now_s)
     _report_coverage(state)
 
 
@@ -152,8 +157,8 @@ def reconcile_mirrors(state: JobState, event: AgentJoined, now_s: float) -> None
 def _uncover(state: JobState, ranks: Sequence[int], why: str, now_s: float) -> None:
     for rank in ranks:
         state.mirrors.put(rank, replace(state.mirrors.by_rank[rank], covered_on=""))
-    if ranks:
-        _warn_uncovered(state, ranks, why, now_s)
+    if running := [rank for rank in ranks if state.node_of_rank(rank)]:
+        _warn_uncovered(state, running, why, now_s)
 
 
 def _writes_mirror(state: JobState, event: MirrorChanged) -> bool:
@@ -262,7 +267,7 @@ def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePi
         return ""
     own, usable = _node_of(state, rank), state.peer_directory.peers()
     valid = mirror.node in usable and mirror.node not in mirror.refused_by
-    if prefers_own_node(state, rank) and own not in mirror.refused_by:
+    if prefers_own_node(state, rank) and own not in mirror.refused_by and own not in state.moves.evacuated:
         if own in usable:
             return own
         if mirror.node == own:  # the rank is vacant, and is reviewed when it has a worker again
@@ -273,7 +278,7 @@ def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePi
     persists = len(mirror.refused_by) < MAX_REFUSALS or not mirror.node
     if persists and (other := picker.pick((own,), excluded=(mirror.node, *mirror.refused_by))):
         return other
-    if valid:
+    if valid and (mirror.node not in state.moves.evacuated or own in state.moves.draining):
         return mirror.node
     # Its own agent outlives the worker, but so would a replica on the same node.
     helps = state.config.redundancy == "mirror" or mirror.required or not state.replicas_of(rank)
@@ -308,23 +313,6 @@ def _warn_uncovered(state: JobState, ranks: Sequence[int], why: str, now_s: floa
     state.log(
         f"no mirror covers {name_ranks(sorted(ranks))} ({why}): training continues, and the mirror is "
         "rebuilt in the background",
-        "warning",
-    )
-
-
-def _warn_slow(state: JobState, event: MirrorChanged) -> None:
-    """Log that steps wait for a mirror. One rank stands for all, since they wait for each other."""
-    state.mirrors.logged_delay_percent = event.delay_percent
-    if event.node == _node_of(state, event.rank):
-        target, fix = "its own agent", "Leave a CPU core free for each rank's mirror"
-    else:
-        address = state.peer_directory.peers().get(event.node, "").rpartition(":")[0]
-        target = f"{event.node} ({address})"
-        fix = "Select a faster network with GLOO_SOCKET_IFNAME or --advertise INTERFACE"
-    state.log(
-        f"mirrors delay each step by {event.delay_percent}%: rank {event.rank} sends up to {size(event.step_bytes)} "
-        f"per step to {target} at {size(event.bytes_per_s)}/s. {fix}, compute more per step, or give up "
-        "mirrors with --redundancy off",
         "warning",
     )
 

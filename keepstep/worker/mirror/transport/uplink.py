@@ -6,7 +6,7 @@ import itertools
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -24,6 +24,7 @@ from keepstep.worker.mirror.transport.writer import DATA_CONNECTIONS
 
 MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable
 FIRST_RETRY_S, LAST_RETRY_S = 0.5, 300.0
+FIRST_MOVE_RETRY_S = 10.0  # after an attempt that has stalled a step
 MEMORY_CHECK_S = 1.0
 _STABLE_WAITS = 100  # successful waits after which the delay before a retry starts over
 
@@ -35,6 +36,16 @@ class Assignment:
     generation: int
 
 
+@dataclass(frozen=True, slots=True)
+class FailedMove:
+    """An assigned node that has not taken the mirror. The first fields are those of `MirrorChanged`."""
+
+    node: str
+    failure: str
+    reason: str
+    retry_at_s: float
+
+
 class Uplink:
     """Writes to the assigned mirror. Only `wanted` and `wake` may be used by other threads.
 
@@ -42,14 +53,25 @@ class Uplink:
         wanted: The latest assignment. `connect` follows it.
         node: The node that this object writes to, or retries.
         failure: As in `MirrorChanged`, with `reason`. It lasts until a retry has caught up.
+        failed_move: Why `node` is still the former node.
+        former_lineages: What the former mirror reaches, until it is deleted.
     """
 
-    def __init__(self, client: MirrorClient, timeout_s: float, cancelled: Callable[[], bool]) -> None:
+    def __init__(
+        self, client: MirrorClient, timeout_s: float, cancelled: Callable[[], bool], own_node: str = ""
+    ) -> None:
+        self._own_node = own_node
         self._client = client
         self._timeout_s = timeout_s
         self._cancelled = cancelled
         self.wanted: Assignment | None = None
         self.node = self.failure = self.reason = ""
+        self.failed_move: FailedMove | None = None
+        self.former_lineages: tuple[Lineage, ...] = ()
+        self._former_node = ""  # its mirror can be continued, until the new one has covered a step
+        self._returns_after_timeout = False
+        self._move_retry_s = FIRST_MOVE_RETRY_S
+        self._step_began_s = clock.running_s()
         self.step = 0
         self.is_open = False
         self.peak_bytes = 0
@@ -57,6 +79,7 @@ class Uplink:
         self._device_wait_s = 0.0
         self.obsolete: set[str] = set()  # nodes whose mirrors can go once this one is complete
         self._writer: MirrorWriter | None = None
+        self._opening: MirrorWriter | None = None  # on the node that the mirror is about to move to
         self._stager = Stager()
         self._mirror_bytes = 0  # reserved with the agent; the copies of one step never exceed it
         self._lacks_memory = False
@@ -66,7 +89,7 @@ class Uplink:
         self._foreign: set[str] = set()  # inherited entries with "/" in their keys, which no index names
         self._ticket = 0
         self._sending: deque[tuple[int, Staged]] = deque()
-        self._in_place: deque[int] = deque()  # the tickets of entries that read the caller's tensors
+        self._in_place: deque[tuple[int, Staged]] = deque()  # the entries that read the caller's tensors
         self._in_place_wait_s = 0.0  # in this step
         self._indexes: deque[tuple[int, tuple[Lineage, ...]]] = deque()
         self._retry_at_s, self._retry_s, self._waits = 0.0, FIRST_RETRY_S, 0
@@ -82,23 +105,45 @@ class Uplink:
         """Whether large entries are read from the caller's tensors, unless their GPU has room for a copy."""
         return self._lacks_memory or self.shares_memory
 
-    def connect(self, reserve_bytes: Callable[[], int]) -> dict[str, Entry] | None:
+    @property
+    def is_redirected(self) -> bool:
+        """Whether `connect` would turn to another node: a newly assigned one, or the former after a failed move."""
+        wanted = self.wanted
+        move = self.failed_move
+        if wanted is None:
+            return False
+        if move is not None and move.node == wanted.node:
+            return self._writer is None
+        return wanted.node != self.node
+
+    def inherit(self, node: str) -> None:
+        """Note the mirror of the rank's previous worker."""
+        self.obsolete.add(node)
+        self._former_node = node
+
+    def connect(
+        self, reserve_bytes: Callable[[], int], *, at_barrier: bool = True
+    ) -> dict[str, Entry] | None:
         """Follow the assignment. If a mirror has just been opened, return the entries that it already has."""
         wanted = self.wanted
-        if (node := wanted.node if wanted else "") != self.node:
-            self.close()
-            self.obsolete.add(self.node)
-            self.node, self.failure, self.reason = node, "", ""
-            self._retry_at_s, self._retry_s = 0.0, FIRST_RETRY_S
-            if not node:
-                self.obsolete.clear()
         if self._writer is not None and self._writer.failure:
             self.fail(self._writer.failure, self._writer.reason)
+        if wanted is None:
+            self._turn_to("")
+            self.obsolete.clear()
+        elif wanted.node == self.node:
+            self.failed_move = None
+        elif not self.failure and (self.is_open or self.failed_move):
+            # By the barrier, the old mirror has the last update's checksums, so a return to it needs no bases.
+            if at_barrier or self.node != self._own_node:
+                self._try_move(wanted, reserve_bytes())
+        else:
+            self._turn_to(wanted.node)
         if wanted is None or self.is_open or clock.running_s() < self._retry_at_s:
             return None
         if self._writer is None:
             self._mirror_bytes = reserve_bytes()
-            self._writer = self._client.writer(node, wanted.rank, wanted.generation, self._mirror_bytes)
+            self._writer = self._client.writer(self.node, wanted.rank, wanted.generation, self._mirror_bytes)
         writer = self._writer
         if not (writer.done(0) if self.failure else self._wait(0, self._timeout_s)):
             return None
@@ -120,7 +165,7 @@ class Uplink:
         if staged is None:
             return self._add_staged(self._stager.stage(parts), key)
         key = self._add_staged(staged, key)
-        self._in_place.append(self._ticket)
+        self._in_place.append((self._ticket, staged))
         # Parts can be temporary copies of tensors that are not contiguous, so only a few may exist at once.
         self._await_in_place(leave=DATA_CONNECTIONS)
         return key
@@ -186,6 +231,7 @@ class Uplink:
             for node in self.obsolete - {"", self.node, wanted.node}:
                 self._client.discard(node, wanted.rank, wanted.generation)
         self.obsolete.clear()
+        self.former_lineages = ()
         self._stored, self._foreign = self._stored | self._foreign, set()
 
     def end_step(self, backlog_bytes: int) -> bool:
@@ -211,20 +257,26 @@ class Uplink:
                 counted_until_s = staged.device_busy_at_s
             self._stager.release(staged)
         if flushed and writer is not None:
-            self.delay.add_step(
-                now_s,
-                now_s - began_s + in_place_wait_s,
-                writer.sent_bytes,
-                writer.sending_s - self._device_wait_s,
-            )
+            self._former_node = ""
+            traffic = replace(writer.traffic, sending_s=writer.traffic.sending_s - self._device_wait_s)
+            self.delay.add_step(now_s, now_s - began_s + in_place_wait_s, traffic)
+        self._step_began_s = now_s
         return flushed
 
     def wake(self) -> None:
-        if (writer := self._writer) is not None:
+        if (writer := self._opening or self._writer) is not None:
             writer.wake()
 
     def fail(self, failure: str, reason: str) -> None:
-        """Give up the connection, and retry later."""
+        """Give up the connection, and retry later. A move that fails returns to the former mirror, if it can."""
+        node = self.node
+        former = self._former_node
+        self._former_node = ""
+        if former not in ("", node) and (failure == "refused" or self._returns_after_timeout):
+            was_open = self.is_open
+            self._turn_to(former)
+            self._postpone_move(node, failure, reason, has_stalled=was_open)
+            return
         self.close()
         self.failure, self.reason, self._waits = failure, reason, 0
         self._retry_at_s = clock.running_s() + self._retry_s
@@ -240,8 +292,70 @@ class Uplink:
         self._sending.clear()
         self._in_place.clear()
         self._indexes.clear()
+        self.failed_move = None
         self.delay.restart()
         self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
+
+    def stop(self) -> None:
+        """Close the connection, and forget its node and any move."""
+        self.close()
+        self.node = self._former_node = ""
+        self.former_lineages = ()
+
+    def _turn_to(self, node: str) -> None:
+        self.close()
+        # A mirror that keeps missing its deadline is given one node after the other.
+        self.delay.change_node(keeps_windows=bool(self.failure) and node != self._own_node)
+        self.obsolete.add(self.node)
+        self.node = node
+        self.failure = self.reason = ""
+        self._returns_after_timeout = False
+        self._retry_at_s = 0.0
+        self._retry_s = FIRST_RETRY_S
+
+    def _try_move(self, wanted: Assignment, reserve_bytes: int) -> None:
+        """Leave a working mirror only once the assigned node has reserved the memory."""
+        if self.failed_move is None or self.failed_move.node != wanted.node:
+            self._move_retry_s = FIRST_MOVE_RETRY_S
+        elif clock.running_s() < self.failed_move.retry_at_s:
+            return
+        writer = self._opening = self._client.writer(
+            wanted.node, wanted.rank, wanted.generation, reserve_bytes
+        )
+
+        def cancelled() -> bool:
+            return self.wanted != wanted or self._cancelled()
+
+        is_accepted = writer.wait(0, self._timeout_s, cancelled)
+        self._opening = None
+        if not is_accepted:
+            has_stalled = not writer.failure
+            writer.close(f"no acknowledgement within {self._timeout_s:.1f} s")
+            if not cancelled():
+                self._postpone_move(wanted.node, writer.failure, writer.reason, has_stalled=has_stalled)
+            return
+        self._former_node = self.node
+        self.former_lineages = self.reachable()
+        # If the controller insists after a timeout, as in a drain, the bases must be sent in the background.
+        has_timed_out = self.failed_move is not None and self.failed_move.failure == "unreachable"
+        self._turn_to(wanted.node)
+        self._returns_after_timeout = self._former_node == self._own_node and not has_timed_out
+        self._writer = writer
+        self._mirror_bytes = reserve_bytes
+
+    def _postpone_move(self, node: str, failure: str, reason: str, *, has_stalled: bool) -> None:
+        pause_s = FIRST_RETRY_S
+        if has_stalled:
+            pause_s = self._move_retry_s
+            self._move_retry_s *= 2
+        known = self.failed_move
+        if known is not None and (known.node, known.failure) == (node, failure):
+            reason = known.reason  # its figures vary, and each change would be reported
+        self.failed_move = FailedMove(node, failure, reason, clock.running_s() + pause_s)
+
+    def _note_timeout(self, writer: MirrorWriter, timeout_s: float) -> None:
+        if self.is_open and not writer.failure:
+            self.delay.add_timeout(clock.running_s() - self._step_began_s, timeout_s, writer.traffic)
 
     def _check_memory(self, needed_bytes: int) -> None:
         """Make host copies from now on only if each rank of this node has room for `needed_bytes`."""
@@ -275,18 +389,21 @@ class Uplink:
         while len(self._in_place) > leave:
             began_s = clock.running_s()
             timeout_s = self._timeout_s + self._queued_bytes(writer) / MIN_BYTES_PER_S
-            if not writer.wait(self._in_place.popleft(), timeout_s):
+            ticket, staged = self._in_place.popleft()
+            if not writer.wait(ticket, timeout_s):
+                self._note_timeout(writer, timeout_s)
                 self._in_place.clear()
                 writer.close(f"no acknowledgement within {timeout_s:.1f} s")
-            self._in_place_wait_s += clock.running_s() - began_s
+            self._in_place_wait_s += clock.running_s() - max(began_s, staged.device_busy_at_s)
 
     def _wait(self, ticket: int, timeout_s: float) -> bool:
         writer = self._writer
         assert writer is not None
 
         def cancelled() -> bool:
-            wanted = self.wanted
-            return wanted is None or wanted.node != self.node or self._cancelled()
+            # A new assignment may mean that the node is lost, unless this rank runs there.
+            is_replaced = self.is_redirected and self.node != self._own_node
+            return self.wanted is None or is_replaced or self._cancelled()
 
         before_bytes = writer.sent_bytes
         if writer.wait(ticket, timeout_s, cancelled):
@@ -294,6 +411,7 @@ class Uplink:
         if writer.failure:
             self.fail(writer.failure, writer.reason)
         elif not cancelled():
+            self._note_timeout(writer, timeout_s)
             reason = f"no acknowledgement within {timeout_s:.1f} s"
             if rate := round((writer.sent_bytes - before_bytes) / timeout_s):
                 reason += (

@@ -27,6 +27,7 @@ from keepstep.worker.mirror.transport.bodies import (
     HostBody,
     description_checksum,
 )
+from keepstep.worker.mirror.transport.delay import MirrorTraffic
 from keepstep.worker.mirror.transport.mapping import MirrorMapping
 
 MAX_QUEUED = 65_536
@@ -85,7 +86,6 @@ class MirrorWriter:
         reason: The cause of the failure.
         entries: What the mirror holds after the last acknowledged change. It is replaced, not modified.
         held_bytes: The mirror's memory as measured by the agent, and `peak_bytes` its maximum.
-        sent_bytes: The size of all acknowledged entries, and `sending_s` the time in which any was on its way.
     """
 
     def __init__(
@@ -99,8 +99,8 @@ class MirrorWriter:
         self.node = node
         self.failure = self.reason = ""
         self.entries: dict[str, MirrorEntry] = {}
-        self.held_bytes = self.peak_bytes = self.sent_bytes = 0
-        self.sending_s = 0.0
+        self.held_bytes = self.peak_bytes = 0
+        self.traffic = MirrorTraffic()
         self._join = join
         self._warn = warn
         self._request_file = request_file
@@ -120,6 +120,11 @@ class MirrorWriter:
             target=self._run_main, args=(open_mirror,), name="keepstep-mirror", daemon=True
         )
         self._thread.start()
+
+    @property
+    def sent_bytes(self) -> int:
+        """The size of all acknowledged entries."""
+        return self.traffic.sent_bytes
 
     @property
     def shares_memory(self) -> bool:
@@ -339,6 +344,7 @@ class MirrorWriter:
 
     def _send(self, connection: BulkConnection, change: _Change, scratch: memoryview) -> None:
         request, body = change.request, change.body
+        began_s = clock.running_s()
         mapping = self._mapping if body.size_bytes else None
         connection.send_message(request if mapping is None else replace(request, shared=True))
         if request.entry is not None:
@@ -356,9 +362,9 @@ class MirrorWriter:
                 entries.pop(request.entry.key, None)
                 entries[request.entry.key] = request.entry
             self.entries = entries
-            self.sent_bytes += body.size_bytes
             now_s = clock.running_s()
-            self.sending_s += now_s - self._measured_until_s
+            self.traffic.add_request(body.size_bytes, now_s - began_s)
+            self.traffic.sending_s += now_s - self._measured_until_s
             self._measured_until_s = now_s
             self._acknowledge(request.ticket, reply)
 

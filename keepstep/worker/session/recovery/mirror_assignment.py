@@ -38,6 +38,7 @@ class MirrorAssignment:
             CODEC,
             collectives=lambda: session.groups.collectives,
             on_change=self._report,
+            own_node=session.identity.node,
             **options,
         )
         session.on_announce = self.follow

@@ -45,7 +45,7 @@ OWNERS = {
     "policy": ("failures/policy_actions",),
     "policy_quarantined": ("failures/policy_actions",),
     "protection": ("protection", "divergence"),
-    "mirrors": ("protection/mirrors",),
+    "mirrors": ("protection/mirrors", "protection/mirror_locality"),
     "verification": ("protection/verification", "protection/notices", "protection/inputs"),
     "checkpoints": CHECKPOINTS,
     "spare_pool": ("scheduling/spare_checks",),

@@ -182,9 +182,9 @@ def test_a_lost_mirror_is_reassigned_and_reported_once() -> None:
 def test_delayed_steps_are_logged_once_with_the_rate_and_the_fix(nodes: dict[str, int], fix: str) -> None:
     job = covered(nodes, "xy")
     for rank in (0, 1):
-        report(job, rank, delay_percent=30 + rank, bytes_per_s=1_250_000)
+        report(job, rank, delay_percent=30 + rank, bytes_per_s=1_250_000, step_s=1.3)
     (line,) = [line for line in job.log_text().splitlines() if "mirrors delay" in line]
-    assert "by 30%" in line and "1.25 MB/s" in line and fix in line
+    assert "by at least 30%" in line and "1.25 MB/s" in line and fix in line
 
 
 def test_a_slow_mirror_stays_and_does_not_flood_the_log_or_the_ledger() -> None:
