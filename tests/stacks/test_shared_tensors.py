@@ -8,6 +8,7 @@ import pytest
 
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, reported_step_bytes
 from tests.transparent.harness import (
+    CATCH_UP,
     JobDescription,
     Kill,
     assert_continues,
@@ -32,6 +33,19 @@ def test_peer_that_restarts_leaves_them_with_its_agent(tmp_path, nodes):
     job = JobDescription(SCRIPT, ["10", NEVER], nodes=nodes, environment={"KEEPSTEP_SHARD_LOG_BYTES": "1"})
     outcome = check(tmp_path, job, [Kill(6, at="reduced", node=nodes > 1)])
     assert outcome.incidents[0]["restarted_in_place"] == [0], outcome.describe()
+    assert reported_step_bytes(outcome) < 1e6
+
+
+def test_rank_with_a_local_mirror_fails_again_before_its_first_commit(tmp_path):
+    job = JobDescription(
+        SCRIPT,
+        ["10", NEVER],
+        nodes=2,
+        options=("--redundancy", "local"),
+        environment={"KEEPSTEP_SHARD_LOG_BYTES": "1"},
+    )
+    outcome = check(tmp_path, job, [Kill(6, at="reduced"), Kill(at=CATCH_UP)])
+    assert outcome.incidents[0]["rebuilt_from_mirrors"]["0"] == "node0", outcome.describe()
     assert reported_step_bytes(outcome) < 1e6
 
 

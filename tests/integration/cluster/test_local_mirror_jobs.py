@@ -54,11 +54,18 @@ def test_only_a_lost_host_rolls_back(references: Path, tmp_path: Path, mode: str
         assert local.terminate(job, job.nodes["spare0"]) == 128 + signal.SIGTERM
         job.add("spare1", slots=1, spare=True)
         assert local.settle(job, 4)["rebuilt_from_mirrors"]["1"] == "node0"
+
+        # This one is out of service, but keeps the only copy of a dead rank.
+        keepstep("drain", "spare1", "--run", str(job.run.path), "--wait", "0")
+        local.signal_rank(job, 1)
+        job.wait_until(lambda: job.status()["state"] == "waiting", 60, "the wait for a node", poll_s=0.3)
+        job.add("spare2", slots=1, spare=True)
+        assert local.settle(job, 5)["rebuilt_from_mirrors"]["1"] == "spare1"
         local.assert_no_step_lost(job)
 
-        job.add("spare2", slots=1, spare=True)
-        job.nodes["spare1"].kill()
-        assert local.settle(job, 5)["resolution"] == "rollback"
+        job.add("spare3", slots=1, spare=True)
+        job.nodes["spare2"].kill()
+        assert local.settle(job, 6)["resolution"] == "rollback"
         local.assert_ends_like(job, baseline)
     lost_host = json.loads(keepstep("guarantee", "report", "--json", str(job.run.path)))["incidents"][-1]
     assert (lost_host["counted"], lost_host["supported"], lost_host["resolved"]) == (True, True, False)
