@@ -235,7 +235,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
         case "mirrors":
             state.mirrors.restore(body)
         case "mirror_locality":
-            state.mirrors.locality = MirrorLocality.from_note(body, clock_shift_s)
+            state.mirrors.locality = MirrorLocality.from_note(body)
         case "setup_over":
             state.resize.trained_size = state.config.world_size
             resumed = state.transparent and state.start_step  # such a job has no steps of setup

@@ -53,6 +53,7 @@ class MirrorLocality:
         delay_percent: How much longer the network made a step.
         trials: How often the interval between attempts has doubled.
         stay_until_s: After a move that failed or did not help, no mirror leaves the network before this time.
+        now_s: The time of the last event. Before the first it is None, and those two times count from 0.
         slow: Rank -> its report of a slow network. There have been some since `slow_since_s`.
         due_s: Until then, further reports are gathered.
         has_news: Whether one has arrived since the last warning was considered.
@@ -68,6 +69,7 @@ class MirrorLocality:
     trials: int = 0
     trial_s: float = 0.0
     stay_until_s: float = 0.0
+    now_s: float | None = None
     slow: dict[int, MirrorChanged] = field(default_factory=dict)
     slow_since_s: float = 0.0
     due_s: float | None = None
@@ -76,6 +78,17 @@ class MirrorLocality:
     measured: set[int] = field(default_factory=set)
     local_step_s: float = 0.0
     progress: MoveProgress | None = None
+
+    @property
+    def trial_in_s(self) -> float:
+        return self.trial_s - (self.now_s or 0.0)
+
+    def set_time(self, now_s: float) -> None:
+        """Note the time. A new controller has another clock, so the ledger's intervals start over."""
+        if self.now_s is None:
+            self.trial_s += now_s
+            self.stay_until_s += now_s
+        self.now_s = now_s
 
     def forget(self, rank: int) -> None:
         """Expect no further report from a rank that has no mirror."""
@@ -89,7 +102,7 @@ class MirrorLocality:
 
     def after_restart(self, world_size: int) -> MirrorLocality:
         """Return the decisions without the reports. New workers find the same network."""
-        kept = self.from_note(self.note(), 0.0)
+        kept = self.from_note(self.note())
         for ranks in (kept.local, kept.unproven, kept.returning):
             ranks.intersection_update(range(world_size))
         return kept
@@ -104,12 +117,12 @@ class MirrorLocality:
             "delay_percent": self.delay_percent,
             "network_step_s": self.network_step_s,
             "trials": self.trials,
-            "trial_s": self.trial_s,
-            "stay_until_s": self.stay_until_s,
+            "trial_in_s": self.trial_in_s,
+            "stay_for_s": self.stay_until_s - (self.now_s or 0.0),
         }
 
     @staticmethod
-    def from_note(body: Mapping[str, Any], clock_shift_s: float) -> MirrorLocality:
+    def from_note(body: Mapping[str, Any]) -> MirrorLocality:
         return MirrorLocality(
             local=set(body["local"]),
             unproven=set(body["unproven"]),
@@ -117,8 +130,8 @@ class MirrorLocality:
             delay_percent=body["delay_percent"],
             network_step_s=body["network_step_s"],
             trials=body["trials"],
-            trial_s=body["trial_s"] + clock_shift_s,
-            stay_until_s=body["stay_until_s"] + clock_shift_s,
+            trial_s=body["trial_in_s"],
+            stay_until_s=body["stay_for_s"],
         )
 
 

@@ -95,11 +95,19 @@ class VirtualMirrorWriter:
             cluster.report(worker, self._described)
         if not (node := self._assigned.get(rank)):
             return
-        reaches = cluster.mirrors.open(worker, node, generation)
+        report = self.write_step(node, rank, content, generation)
+        if report != self._reported:
+            self._reported = report
+            cluster.report(worker, report)
+
+    def write_step(self, node: str, rank: int, content: Content, generation: Generation) -> MirrorChanged:
+        """Write that step to `node`, and return the mirror's condition."""
+        worker = self._worker
+        reaches = worker.cluster.mirrors.open(worker, node, generation)
         covered = reaches is not None and self._write(reaches, node, content, generation)
         if reaches is None:
             self._refill_steps, self._written_to = REFILL_STEPS, ""
-        report = MirrorChanged(
+        return MirrorChanged(
             worker=worker.number,
             rank=rank,
             node=node,
@@ -108,9 +116,6 @@ class VirtualMirrorWriter:
             reason="no acknowledgement" if reaches is None else "",
             interval=REFILL_STEPS,
         )
-        if report != self._reported:
-            self._reported = report
-            cluster.report(worker, report)
 
     def _write(self, reaches: set[Content], node: str, content: Content, generation: Generation) -> bool:
         if content not in reaches and node == self._written_to:  # its agent has restarted

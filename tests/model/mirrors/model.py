@@ -34,6 +34,7 @@ class MirrorWorld(World):
         blackout: How often all ranks die at once.
         snapshots: The ranks that send full snapshots. Their updates communicate, so a failure can tear them.
         relocate: A rank's new worker writes a new mirror, instead of continuing the old one.
+        reassigned: How often a running worker turns to another node, or back to the former. Requires `relocate`.
     """
 
     groups: int = 2
@@ -42,6 +43,7 @@ class MirrorWorld(World):
     blackout: int = 0
     snapshots: tuple[int, ...] = ()
     relocate: bool = False
+    reassigned: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +58,7 @@ class MirrorRules:
     no_gaps: bool = True  # offer a step only if no gradients on the way are missing
     keep_old: bool = True  # delete the predecessor's mirror only when the new one is complete
     whole_first: bool = True  # a new worker's new mirror begins with all groups
+    log_after_move: bool = True  # when a move ends the wait for one mirror, wait for the other
     late_lookup: bool = True  # look the mirror up only when all members have connected
     fence: bool = True  # a lookup rejects the writes of earlier generations
     live_vote: bool = True  # live ranks also offer their mirrors
@@ -118,7 +121,12 @@ class MirrorModel(Model):
         world, state = self.world, MirrorState()
         state.mirrors = tuple(Mirror((Store.whole(x, world.groups),)) for x in range(len(world.shards)))
         state.outboxes = (Outbox(),) * (len(world.shards) + world.spares)
-        state.budget = {"missed": world.missed, "lost": world.lost, "blackout": world.blackout}
+        state.budget = {
+            "missed": world.missed,
+            "lost": world.lost,
+            "blackout": world.blackout,
+            "reassigned": world.reassigned,
+        }
         return state
 
     # ---- moves ----------------------------------------------------------------------------------
@@ -136,6 +144,8 @@ class MirrorModel(Model):
     def worker_moves(self, state: MirrorState, x: int, process: Process) -> Iterator[Move]:
         yield from super().worker_moves(state, x, process)
         outbox, generation = state.outboxes[x], process.machine.generation
+        if state.budget["reassigned"] and process.machine.phase is P.RUN and not outbox.logged:
+            yield self.move(state, f"the mirror of w{x} MOVES", lambda s: self.reassign(s, x), True)
         if outbox.groups:
             yield self.move(state, f"the base of w{x} arrives", lambda s: self.send_base(s, x))
         elif outbox.gradients is not None:
@@ -222,6 +232,23 @@ class MirrorModel(Model):
                 state, x, lambda s: s._replace(bases=frozenset(b for b in s.bases if b[0] not in groups))
             )
         state.post(x, Outbox(groups, content, state.outboxes[x].gradients) if groups else Outbox())
+
+    def reassign(self, state: MirrorState, x: int) -> None:
+        """Abandon what is queued. Continue the worker's former mirror if that still exists, or begin a new one."""
+        state.budget["reassigned"] -= 1
+        content = state.processes[x].content
+        assert content is not None
+        swapped = {x: ~x, ~x: x}  # ~x marks the former mirror
+        self.write(
+            state,
+            x,
+            lambda stores: tuple(
+                store._replace(creator=swapped.get(store.creator, store.creator)) for store in stores
+            ),
+        )
+        own = self.own_store(state.mirrors[self.rank_of(state, x)].stores, x)
+        groups = frozenset() if own is not None and own.reaches(content) else self.groups
+        state.post(x, Outbox(groups, content, logged=not self.mirror_rules.log_after_move))
 
     def send_base(self, state: MirrorState, x: int) -> None:
         outbox, rank = state.outboxes[x], self.rank_of(state, x)

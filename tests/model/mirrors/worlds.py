@@ -31,6 +31,7 @@ RETRIED = replace(TWO, steps=1, flaky=1, missed=1)
 ZOMBIE = replace(TWO, crash=0, zombie=1)
 MIGRATED = replace(ONE, spares=2, steps=2, plan=1, relocate=True)
 THREE_GROUPS = replace(ONE, groups=3, relocate=True)
+REASSIGNED = replace(ONE, steps=2, relocate=True, reassigned=2)
 MOVED_ZOMBIE = replace(ZOMBIE, relocate=True)
 SHARD_GROUP = replace(UNREPLICATED, crash=1)
 BOTH = replace(SHARD_GROUP, crash=2)
@@ -75,6 +76,7 @@ QUICK: dict[str, AnyWorld] = {
     "mirrors: two crashes, new mirror nodes": RELOCATED,
     "mirrors: full snapshots, a crash": SNAPSHOTS,
     "mirrors: three groups, a new mirror node": THREE_GROUPS,
+    "mirrors: a move and its return, a crash": REASSIGNED,
     "mirrors: a zombie": ZOMBIE,
     "mirrors: migration, a crash": MIGRATED,
     "transparent mirrors: a crash, every phase": replace(SHARD_GROUP, steps=2, fine=True),
@@ -129,6 +131,7 @@ FULL: dict[str, AnyWorld] = {
     "mirrors: a lost mirror and a missed acknowledgement": replace(MISSED, lost=1),
     "mirrors: all ranks crash, and one more": replace(BLACKOUT, spares=3, crash=1, relocate=True),
     "mirrors: full snapshots, two crashes": replace(SNAPSHOTS, spares=2, crash=2, relocate=True),
+    "mirrors: full snapshots, a move, a crash": replace(SNAPSHOTS, relocate=True, reassigned=1),
     "mirrors: a zombie and a crash": replace(RELOCATED, steps=2, crash=1, zombie=1),
     "mirrors: migration of a shard, a crash": replace(TWO, spares=2, steps=1, plan=1, relocate=True),
     "mirrors: replicas, two crashes": replace(TWO, shards="aa", spares=2, steps=1, crash=2),
@@ -198,6 +201,7 @@ MUTANTS = {
     "no gaps": _without(MISSED, "holds only in part", no_gaps=False),
     "keep old mirror": _without(RELOCATED, UNREACHABLE, keep_old=False),
     "whole first": _without(THREE_GROUPS, UNREACHABLE, whole_first=False),
+    "log after move": _without(replace(REASSIGNED, shards="ab", crash=0), UNREACHABLE, log_after_move=False),
     "late lookup": _without(ZOMBIE, UNREACHABLE, late_lookup=False),
     "fence mirror": replace(_without(MOVED_ZOMBIE, UNREACHABLE, fence=False), slow=True),
     "live vote": _without(SNAPSHOTS, LOST, live_vote=False),

@@ -32,12 +32,14 @@ def note_delay(state: JobState, event: MirrorChanged, now_s: float) -> None:
     """Record a worker's measurement of its assigned node."""
     locality = state.mirrors.locality
     rank = event.rank
-    if state.node_of_rank(rank) in state.moves.evacuated:
+    own = state.node_of_rank(rank)
+    if own in state.moves.evacuated:
         return  # its mirror must be on another node, however slow
     is_returning = rank in locality.returning
     is_slow = event.network == "slow" or (is_returning and event.network == "slow_at_first")
     has_turned_back = is_returning and event.failure == "unreachable" and bool(event.covered_on)
-    if (is_slow or has_turned_back) and rank not in locality.local and _crosses_network(state, event):
+    can_move = rank not in locality.local and own not in state.mirrors.by_rank[rank].refused_by
+    if (is_slow or has_turned_back) and can_move and _crosses_network(state, event):
         if not locality.slow:
             locality.slow_since_s = now_s
         locality.slow[rank] = event
@@ -54,7 +56,7 @@ def note_delay(state: JobState, event: MirrorChanged, now_s: float) -> None:
         locality.returning.remove(rank)
         if not locality.returning:
             _persist(state)
-            state.log("the mirrors that returned to other nodes stay there, since the network keeps up")
+            state.log("the mirrors that returned to other nodes stay there")
     if rank not in locality.unproven:
         _warn_slow(state, event)
 
@@ -62,6 +64,7 @@ def note_delay(state: JobState, event: MirrorChanged, now_s: float) -> None:
 def advance_locality(state: JobState, now_s: float) -> None:
     """Make the decisions that are due. This runs after every event, so it scans the ranks only to decide."""
     locality = state.mirrors.locality
+    locality.set_time(now_s)
     _notice_saves(state, now_s)
     if locality.due_s is not None and now_s < locality.due_s:
         return
@@ -86,7 +89,7 @@ def advance_locality(state: JobState, now_s: float) -> None:
     elif locality.local and now_s >= locality.trial_s and not state.checkpoints.saves:
         _return_to_network(state, locality.local, "the network may have become faster")
     else:
-        _end_stuck_moves(state, now_s)
+        _watch_moves(state, now_s)
 
 
 def _crosses_network(state: JobState, event: MirrorChanged) -> bool:
@@ -122,7 +125,7 @@ def _why_mirrors_stay(state: JobState) -> str | None:
     """Return why this job must stay covered against a lost host, or None."""
     config = state.config
     if config.redundancy != "auto":
-        return "--redundancy mirror is set" if config.redundancy == "mirror" else "their own lack the memory"
+        return f"--redundancy {config.redundancy} is set"
     if config.require_protection:
         return "--require-protection is set"
     if config.checkpoints is None:
@@ -168,7 +171,9 @@ def _leave_network(state: JobState, now_s: float) -> None:
             locality.delay_percent = slowest.delay_percent
         locality.unproven.update(ranks)
     cause = _delay_clause(state, slowest) if slowest.step_s else f"{slowest.node}: {slowest.reason}"
-    _keep_local(state, ranks, cause, now_s)
+    if not locality.returning.isdisjoint(ranks):  # the trial has failed, so start no further moves
+        ranks += _refused_moves(state) & locality.returning
+    _keep_local(state, set(ranks), cause, now_s)
 
 
 def _keep_local(state: JobState, ranks: Collection[int], cause: str, now_s: float) -> None:
@@ -179,7 +184,7 @@ def _keep_local(state: JobState, ranks: Collection[int], cause: str, now_s: floa
     _reassign(state, ranks)
     state.log(
         f"{cause}. The mirrors of {name_ranks(sorted(ranks))} move to their own nodes, so losing such a host rolls "
-        f"back to a checkpoint. The network is tried again in {(locality.trial_s - now_s) / 60:.0f} min; "
+        f"back to a checkpoint. The network is tried again in {locality.trial_in_s / 60:.0f} min; "
         "--redundancy mirror keeps mirrors on other nodes",
         "warning",
     )
@@ -213,19 +218,21 @@ def _compare_steps(state: JobState, now_s: float) -> None:
     state.log(f"a step takes {times}: the network added {locality.delay_percent}%")
 
 
-def _end_stuck_moves(state: JobState, now_s: float) -> None:
-    """Give up the refused moves once no other completes, which would free its former node's memory."""
+def _watch_moves(state: JobState, now_s: float) -> None:
+    """Record the end of the moves. Give up refused ones once no other completes, which would free memory."""
     mirrors = state.mirrors
     locality = mirrors.locality
     current = MoveProgress(moving=len(mirrors.former_nodes), step=state.progress.published, at_s=now_s)
     last = locality.progress
     if last is None or last.moving != current.moving:
         locality.progress = current
+        if last is not None and not current.moving:
+            state.persist("note", mirrors.take_changes())
         return
     if current.step < last.step + STUCK_STEPS or now_s < last.at_s + STUCK_S:
         return
     locality.progress = current
-    refused = {rank for rank in mirrors.former_nodes if mirrors.by_rank[rank].failure == "refused"}
+    refused = _refused_moves(state)
     if ranks := sorted(refused & locality.local):
         state.log(
             f"the mirrors of {name_ranks(ranks)} cannot move to their own nodes ({mirrors.by_rank[ranks[0]].reason}). "
@@ -243,6 +250,10 @@ def _end_stuck_moves(state: JobState, now_s: float) -> None:
     elif (ranks := sorted(refused & locality.returning)) and not _why_no_rollback(state):
         mirror = mirrors.by_rank[ranks[0]]
         _keep_local(state, ranks, f"{mirror.node}: {mirror.reason}", now_s)
+
+
+def _refused_moves(state: JobState) -> set[int]:
+    return {rank for rank in state.mirrors.former_nodes if state.mirrors.by_rank[rank].failure == "refused"}
 
 
 def _trial_interval_s(state: JobState) -> float:

@@ -317,7 +317,7 @@ class Uplink:
         """Leave a working mirror only once the assigned node has reserved the memory."""
         if self.failed_move is None or self.failed_move.node != wanted.node:
             self._move_retry_s = FIRST_MOVE_RETRY_S
-        elif clock.running_s() < self.failed_move.retry_at_s:
+        elif not self.is_open or clock.running_s() < self.failed_move.retry_at_s:
             return
         writer = self._opening = self._client.writer(
             wanted.node, wanted.rank, wanted.generation, reserve_bytes

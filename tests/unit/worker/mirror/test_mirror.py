@@ -1,16 +1,18 @@
 """A mirror through retries, replacements, reassignments and its own failures."""
 
+import contextlib
 import threading
 
 import pytest
 import torch
 from torch import nn
 
-from keepstep.worker.mirror.rebuild import reachable, rebuild_copy
+from keepstep.worker.mirror.rebuild import reachable, rebuild, rebuild_copy
 from keepstep.worker.mirror.shard.shard import Shard
 from keepstep.worker.mirror.sizing import GroupSize, estimate
 from keepstep.worker.mirror.transport import uplink
 from keepstep.worker.mirror.transport.staging import Staged
+from keepstep.worker.mirror.transport.writer import MirrorWriter
 from tests.support.mirrored_rank import CODEC, Net, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
@@ -78,6 +80,114 @@ def test_old_mirror_stays_until_the_new_one_has_a_committed_step(nodes):
         rank.train(1)
     assert rank.promised == [2, 3, 4, 5]
     assert {one.covered_on for one in rank.reports[2:]} == {"a", "b"}
+
+
+def train_covered(rank, node):
+    """Run one step, and check that the mirror on `node` rebuilds it as it was at the barrier."""
+
+    def update(rank):
+        before = state_of(rank.shard())
+        Rank.update(rank)
+        assert rank.covered and rank.reports[-1].covered_on == node
+        other = rank.successor()
+        [reader] = rank.client.readers([node], rank.rank, None)
+        with contextlib.closing(reader):
+            rebuild(reader, rank.next_lineage, other.shard(), CODEC, before_update=True)
+        assert state_of(other.shard()) == before
+
+    rank.train(1, update=update)
+
+
+@pytest.mark.parametrize("resumes_script", [False, True])
+def test_mirror_stays_until_the_new_node_has_room(nodes, monkeypatch, resumes_script):
+    monkeypatch.setattr(uplink, "FIRST_RETRY_S", 0.0)
+    nodes.stores["b"].limit_bytes = 1
+    with unchecked(Rank(nodes, resumes_script=resumes_script)).start() as rank:
+        rank.train(3).mirror.assign("b", 0, 0)
+        train_covered(rank, "a")
+        nodes.stores["b"].limit_bytes = 2
+        train_covered(rank, "a")
+        nodes.stores["b"].limit_bytes = 0
+        train_covered(rank, "b")
+    [failed] = {(report.node, report.failure, report.reason) for report in rank.reports if report.failure}
+    assert failed[:2] == ("b", "refused")
+
+
+def test_successor_continues_the_former_mirror_if_the_new_node_has_no_room(nodes):
+    nodes.stores["b"].limit_bytes = 1
+    with unchecked(Rank(nodes)).start() as first:
+        lineage = die_after_barrier(first.train(3))
+    with unchecked(first.successor()) as second:
+        second.mirror.adopt(second.restore(lineage))
+        train_covered(second.start("b"), "a")
+
+
+@contextlib.contextmanager
+def stalled_store(store, monkeypatch, on_stall=lambda: None):
+    """Let a store accept a mirror, but acknowledge no entry."""
+    released = threading.Event()
+    allocate = store.allocate
+
+    def stalled(*arguments):
+        on_stall()
+        released.wait(60)
+        return allocate(*arguments)
+
+    monkeypatch.setattr(store, "allocate", stalled)
+    try:
+        yield
+    finally:
+        released.set()
+
+
+def time_out_on(node, monkeypatch):
+    """End each wait for an entry on `node` at once."""
+    wait = MirrorWriter.wait
+
+    def shortened(writer, ticket, timeout_s, *rest):
+        return wait(writer, ticket, 0.0 if ticket and writer.node == node else timeout_s, *rest)
+
+    monkeypatch.setattr(MirrorWriter, "wait", shortened)
+
+
+@pytest.mark.parametrize("resumes_script", [False, True])
+def test_mirror_returns_to_its_own_node_within_the_step_that_times_out(nodes, monkeypatch, resumes_script):
+    monkeypatch.setattr(uplink, "FIRST_MOVE_RETRY_S", 0.0)
+    time_out_on("b", monkeypatch)
+    rank = unchecked(Rank(nodes, own_node="a", resumes_script=resumes_script))
+    with rank.start(), stalled_store(nodes.stores["b"], monkeypatch):
+        rank.train(3).mirror.assign("b", 0, 0)
+        train_covered(rank, "a")
+        assert (rank.reports[-1].node, rank.reports[-1].failure) == ("b", "unreachable")
+        assert rank.mirror._uplink._writer.sent_bytes < rank.shard().state_bytes(), (
+            "the bases are still there"
+        )
+        assert not rank.train(1).covered, "a controller that insists gets its way"
+
+
+def test_mirror_that_keeps_missing_its_deadline_reports_a_slow_network(nodes, monkeypatch):
+    monkeypatch.setattr(uplink, "FIRST_RETRY_S", 0.0)
+    time_out_on("a", monkeypatch)
+    with stalled_store(nodes.stores["a"], monkeypatch), unchecked(Rank(nodes)).start() as rank:
+        while rank.reports[-1].network != "slow":  # bounded by the test's timeout
+            assert not rank.train(1).covered
+
+
+def test_step_is_covered_if_a_new_assignment_ends_its_wait(nodes, monkeypatch):
+    with unchecked(Rank(nodes, during_backward=False)).start() as rank:
+        rank.train(3).mirror.flush()
+        with stalled_store(nodes.stores["a"], monkeypatch, lambda: rank.mirror.assign("b", 0, 0)):
+            train_covered(rank, "b")
+
+
+def test_previous_step_stays_reachable_during_a_move(nodes):
+    def update(rank):
+        Rank.update(rank)
+        rank.mirror.assign("b", 0, 0)
+
+    with unchecked(Rank(nodes)).start() as rank:
+        previous = rank.train(3).lineage
+        assert previous in rank.train(1, update=update).mirror.reachable
 
 
 @pytest.mark.slow
