@@ -35,7 +35,7 @@ KINDS = ("kill", "stop", "suspect", "flaky", "controller", *NODE_KINDS)
 SPEC = CheckpointSpec(directory="/checkpoints", run="sim", every_steps=10**9)
 RANKS = 4
 MEASURED_STEPS = 3
-SHORT_INTERVALS = {"GATHER_S": 0.2, "MIN_TRIAL_INTERVAL_S": 3.0, "TRIAL_SHARE": 100.0, "STUCK_S": 1.0}
+SHORT_INTERVALS = {"GATHER_S": 0.2, "MIN_RETRY_INTERVAL_S": 3.0, "RETRY_SHARE": 100.0, "STUCK_S": 1.0}
 
 
 class LimitedMirrors(MirrorStores):

@@ -309,7 +309,15 @@ def _mirrors_line(mirrors: Mapping[str, Any]) -> str:
 def _local_mirror_lines(status: Mapping[str, Any]) -> list[str]:
     ranks = (status.get("mirrors") or {}).get("local_ranks")
     covered = "a crash, a hang, a broken GPU and a drain, but not a lost host"
-    return [f"local mirrors ({name_ranks(ranks)}) cover {covered}"] if ranks else []
+    if not ranks:
+        return []
+    lines = [f"local mirrors ({name_ranks(ranks)}) cover {covered}"]
+    if slow := status["mirrors"].get("slow_network"):
+        lines.append(
+            f"mirrors are local because the network added {slow['delay_percent']}% to each step; "
+            f"it is tried again in {slow['retry_in_s'] / 60:.0f} min"
+        )
+    return lines
 
 
 def _spares_line(status: Mapping[str, Any]) -> str:

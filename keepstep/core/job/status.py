@@ -148,6 +148,7 @@ def _mirrors(state: JobState) -> dict[str, Any]:
         "covered": len(mirrors.by_rank) - len(uncovered),
         "uncovered_ranks": uncovered,
         "local_ranks": [rank for rank in local if rank not in reasons],
+        "slow_network": mirrors.locality.status(),
         "needed_nodes": sorted({mirrors.by_rank[rank].covered_on for rank in needed}),
         "reason": reasons[uncovered[0]] if uncovered else "",
         "memory_bytes": sum(one.memory_bytes for one in mirrors.by_rank.values() if one.node),

@@ -47,11 +47,11 @@ class MirrorLocality:
     """The mirrors that `auto` has taken off the network. The ledger omits what workers report again.
 
     Attributes:
-        local: The ranks whose mirrors belong on their own nodes, until `trial_s`.
+        local: The ranks whose mirrors belong on their own nodes, until `retry_s`.
         unproven: Those whose move has yet to make the steps faster than `network_step_s`.
         returning: The ranks that try the network again.
         delay_percent: How much longer the network made a step.
-        trials: How often the interval between attempts has doubled.
+        retries: How often the interval between attempts has doubled.
         stay_until_s: After a move that failed or did not help, no mirror leaves the network before this time.
         now_s: The time of the last event. Before the first it is None, and those two times count from 0.
         slow: Rank -> its report of a slow network. There have been some since `slow_since_s`.
@@ -66,8 +66,8 @@ class MirrorLocality:
     returning: set[int] = field(default_factory=set)
     delay_percent: int = 0
     network_step_s: float = 0.0
-    trials: int = 0
-    trial_s: float = 0.0
+    retries: int = 0
+    retry_s: float = 0.0
     stay_until_s: float = 0.0
     now_s: float | None = None
     slow: dict[int, MirrorChanged] = field(default_factory=dict)
@@ -80,13 +80,13 @@ class MirrorLocality:
     progress: MoveProgress | None = None
 
     @property
-    def trial_in_s(self) -> float:
-        return self.trial_s - (self.now_s or 0.0)
+    def retry_in_s(self) -> float:
+        return self.retry_s - (self.now_s or 0.0)
 
     def set_time(self, now_s: float) -> None:
         """Note the time. A new controller has another clock, so the ledger's intervals start over."""
         if self.now_s is None:
-            self.trial_s += now_s
+            self.retry_s += now_s
             self.stay_until_s += now_s
         self.now_s = now_s
 
@@ -107,6 +107,12 @@ class MirrorLocality:
             ranks.intersection_update(range(world_size))
         return kept
 
+    def status(self) -> dict[str, int] | None:
+        """Return as JSON data why mirrors are local and for how long, or None if `auto` has moved none."""
+        if not self.local:
+            return None
+        return {"delay_percent": self.delay_percent, "retry_in_s": max(round(self.retry_in_s), 0)}
+
     def note(self) -> dict[str, Any]:
         """Return the decisions as a ledger note."""
         return {
@@ -116,8 +122,8 @@ class MirrorLocality:
             "returning": sorted(self.returning),
             "delay_percent": self.delay_percent,
             "network_step_s": self.network_step_s,
-            "trials": self.trials,
-            "trial_in_s": self.trial_in_s,
+            "retries": self.retries,
+            "retry_in_s": self.retry_in_s,
             "stay_for_s": self.stay_until_s - (self.now_s or 0.0),
         }
 
@@ -129,8 +135,8 @@ class MirrorLocality:
             returning=set(body["returning"]),
             delay_percent=body["delay_percent"],
             network_step_s=body["network_step_s"],
-            trials=body["trials"],
-            trial_s=body["trial_in_s"],
+            retries=body["retries"],
+            retry_s=body["retry_in_s"],
             stay_until_s=body["stay_for_s"],
         )
 

@@ -19,11 +19,11 @@ from keepstep.core.text import name_ranks, size
 GATHER_S = 1.0  # the ranks finish their measurements at about the same time
 MIN_SPEEDUP = 1.025  # half of the smallest delay that moves a mirror
 MAX_FAILED_SAVES = 3  # in a row; a single one may be due to a failed worker
-MIN_TRIAL_INTERVAL_S = 600.0
+MIN_RETRY_INTERVAL_S = 600.0
 MAX_DOUBLINGS = 6
-TRIAL_SHARE = 0.01  # of the time before the first trial
-TRIAL_DELAYED_STEPS = 12  # a window, and the steps until the decision takes effect
-TRIAL_STALLED_STEPS = 4  # to send all bases there and back
+RETRY_SHARE = 0.01  # of the time before the first retry
+RETRY_DELAYED_STEPS = 12  # a window, and the steps until the decision takes effect
+RETRY_STALLED_STEPS = 4  # to send all bases there and back
 STUCK_STEPS = 12
 STUCK_S = 10.0
 
@@ -86,7 +86,7 @@ def advance_locality(state: JobState, now_s: float) -> None:
         _leave_network(state, now_s)
     elif locality.unproven and len(locality.measured) == len(locality.unproven):
         _compare_steps(state, now_s)
-    elif locality.local and now_s >= locality.trial_s and not state.checkpoints.saves:
+    elif locality.local and now_s >= locality.retry_s and not state.checkpoints.saves:
         _return_to_network(state, locality.local, "the network may have become faster")
     else:
         _watch_moves(state, now_s)
@@ -163,15 +163,15 @@ def _leave_network(state: JobState, now_s: float) -> None:
     locality = state.mirrors.locality
     slowest = _slowest(state)
     ranks = sorted(locality.slow)
-    if not locality.local and now_s > locality.trial_s + _trial_interval_s(state):
-        locality.trials = 0  # the network has kept up for long, so this is a new problem
+    if not locality.local and now_s > locality.retry_s + _retry_interval_s(state):
+        locality.retries = 0  # the network has kept up for long, so this is a new problem
     if slowest.step_s:
         if not locality.unproven or slowest.step_s > locality.network_step_s:
             locality.network_step_s = slowest.step_s
             locality.delay_percent = slowest.delay_percent
         locality.unproven.update(ranks)
     cause = _delay_clause(state, slowest) if slowest.step_s else f"{slowest.node}: {slowest.reason}"
-    if not locality.returning.isdisjoint(ranks):  # the trial has failed, so start no further moves
+    if not locality.returning.isdisjoint(ranks):  # the retry has failed, so start no further moves
         ranks += _refused_moves(state) & locality.returning
     _keep_local(state, set(ranks), cause, now_s)
 
@@ -180,11 +180,11 @@ def _keep_local(state: JobState, ranks: Collection[int], cause: str, now_s: floa
     locality = state.mirrors.locality
     locality.local.update(ranks)
     locality.returning.difference_update(ranks)
-    locality.trial_s = now_s + _trial_interval_s(state)
+    locality.retry_s = now_s + _retry_interval_s(state)
     _reassign(state, ranks)
     state.log(
         f"{cause}. The mirrors of {name_ranks(sorted(ranks))} move to their own nodes, so losing such a host rolls "
-        f"back to a checkpoint. The network is tried again in {locality.trial_in_s / 60:.0f} min; "
+        f"back to a checkpoint. The network is tried again in {locality.retry_in_s / 60:.0f} min; "
         "--redundancy mirror keeps mirrors on other nodes",
         "warning",
     )
@@ -195,7 +195,7 @@ def _return_to_network(state: JobState, ranks: Collection[int], why: str) -> Non
     ranks = sorted(ranks)
     locality.local.difference_update(ranks)
     locality.returning.update(ranks)
-    locality.trials += 1
+    locality.retries += 1
     locality.end_comparison()
     _reassign(state, ranks)
     state.log(f"the mirrors of {name_ranks(ranks)} return to other nodes, because {why}")
@@ -208,7 +208,7 @@ def _compare_steps(state: JobState, now_s: float) -> None:
         f"{locality.local_step_s:.3g} s with local mirrors, and took {locality.network_step_s:.3g} s before"
     )
     if locality.network_step_s < MIN_SPEEDUP * locality.local_step_s:
-        locality.stay_until_s = now_s + _trial_interval_s(state)
+        locality.stay_until_s = now_s + _retry_interval_s(state)
         _return_to_network(state, locality.unproven, f"a step takes {times}")
         return
     added_s = locality.network_step_s - locality.local_step_s
@@ -244,8 +244,8 @@ def _watch_moves(state: JobState, now_s: float) -> None:
             mirrors.put(rank, replace(mirror, node=mirror.covered_on, failure="", reason=""))
         for group in (locality.local, locality.unproven, locality.measured):
             group.difference_update(ranks)
-        locality.stay_until_s = now_s + _trial_interval_s(state)
-        locality.trials += 1
+        locality.stay_until_s = now_s + _retry_interval_s(state)
+        locality.retries += 1
         _reassign(state, ranks)
     elif (ranks := sorted(refused & locality.returning)) and not _why_no_rollback(state):
         mirror = mirrors.by_rank[ranks[0]]
@@ -256,11 +256,11 @@ def _refused_moves(state: JobState) -> set[int]:
     return {rank for rank in state.mirrors.former_nodes if state.mirrors.by_rank[rank].failure == "refused"}
 
 
-def _trial_interval_s(state: JobState) -> float:
+def _retry_interval_s(state: JobState) -> float:
     locality = state.mirrors.locality
     wait_share = locality.delay_percent / (100 + locality.delay_percent)
-    cost_s = locality.network_step_s * (TRIAL_STALLED_STEPS + TRIAL_DELAYED_STEPS * wait_share)
-    return max(MIN_TRIAL_INTERVAL_S, cost_s / TRIAL_SHARE) * 2.0 ** min(locality.trials, MAX_DOUBLINGS)
+    cost_s = locality.network_step_s * (RETRY_STALLED_STEPS + RETRY_DELAYED_STEPS * wait_share)
+    return max(MIN_RETRY_INTERVAL_S, cost_s / RETRY_SHARE) * 2.0 ** min(locality.retries, MAX_DOUBLINGS)
 
 
 def _reassign(state: JobState, ranks: Collection[int]) -> None:
@@ -282,9 +282,10 @@ def _persist(state: JobState) -> None:
 def _delay_clause(state: JobState, event: MirrorChanged) -> str:
     is_local = event.node == state.node_of_rank(event.rank)
     target = "its own agent" if is_local else f"{event.node} ({_host_of(state, event.node)})"
+    rate = f" at {size(event.bytes_per_s)}/s" if event.bytes_per_s else ""
     return (
         f"mirrors delay each step by at least {event.delay_percent}%: rank {event.rank} sends up to "
-        f"{size(event.step_bytes)} per step to {target} at {size(event.bytes_per_s)}/s"
+        f"{size(event.step_bytes)} per step to {target}{rate}"
     )
 
 

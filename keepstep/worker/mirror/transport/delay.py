@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -91,28 +92,28 @@ class DelayMeter:
             if self._steps < MIRROR_WINDOW_STEPS or now_s - self._start_s < MIRROR_WINDOW_S:
                 return
             wait_s = self._waited_s / self._steps
-            self._add_window(
-                (now_s - self._start_s) / self._steps,
-                wait_s,
-                traffic.bytes_per_s(before),
-                blames_network=wait_s > MIN_NETWORK_WAIT_S and traffic.lacks_bandwidth(before),
-            )
+            step_s = (now_s - self._start_s) / self._steps
+            percent = 100 * overhead_of(added_s=wait_s, total_s=step_s)
+            window = MirrorDelay(step_s=step_s)
+            if percent > MIRROR_DELAY_PERCENT:
+                is_slow = wait_s > MIN_NETWORK_WAIT_S and traffic.lacks_bandwidth(before)
+                window = MirrorDelay(
+                    round(percent), traffic.bytes_per_s(before), step_s, "slow" if is_slow else ""
+                )
+            self._add_window(window)
         self._traffic = traffic
         self._start_s = now_s
         self._steps = 0
         self._waited_s = 0.0
 
     def add_timeout(self, step_s: float, waited_s: float, traffic: MirrorTraffic) -> None:
-        """Record a step that gave up on an open mirror. It counts as a window, since such a link completes none."""
-        self._add_window(step_s, waited_s, traffic.bytes_per_s(MirrorTraffic()), blames_network=True)
+        """Record a missed deadline, with the times per step. It counts as a window, since such a link completes none."""
+        percent = math.ceil(100 * overhead_of(added_s=waited_s, total_s=step_s))
+        self._add_window(MirrorDelay(percent, traffic.bytes_per_s(MirrorTraffic()), step_s, "slow"))
 
-    def _add_window(self, step_s: float, wait_s: float, bytes_per_s: int, *, blames_network: bool) -> None:
+    def _add_window(self, window: MirrorDelay) -> None:
         windows = self._windows
-        percent = 100 * overhead_of(added_s=wait_s, total_s=step_s)
-        if percent > MIRROR_DELAY_PERCENT:
-            windows.append(MirrorDelay(round(percent), bytes_per_s, step_s, "slow" if blames_network else ""))
-        else:
-            windows.append(MirrorDelay(step_s=step_s))
+        windows.append(window)
         is_slow = all(window.network for window in windows)
         if len(windows) < LASTING_WINDOWS:
             self.result = replace(windows[0], network="slow_at_first") if is_slow else MirrorDelay()

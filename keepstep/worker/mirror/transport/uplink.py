@@ -71,7 +71,8 @@ class Uplink:
         self._former_node = ""  # its mirror can be continued, until the new one has covered a step
         self._returns_after_timeout = False
         self._move_retry_s = FIRST_MOVE_RETRY_S
-        self._step_began_s = clock.running_s()
+        self._timed_out_s = 0.0  # or when the node last changed
+        self._timed_out_step = 0
         self.step = 0
         self.is_open = False
         self.peak_bytes = 0
@@ -260,7 +261,6 @@ class Uplink:
             self._former_node = ""
             traffic = replace(writer.traffic, sending_s=writer.traffic.sending_s - self._device_wait_s)
             self.delay.add_step(now_s, now_s - began_s + in_place_wait_s, traffic)
-        self._step_began_s = now_s
         return flushed
 
     def wake(self) -> None:
@@ -306,6 +306,7 @@ class Uplink:
         self.close()
         # A mirror that keeps missing its deadline is given one node after the other.
         self.delay.change_node(keeps_windows=bool(self.failure) and node != self._own_node)
+        self._restart_timeout_count()
         self.obsolete.add(self.node)
         self.node = node
         self.failure = self.reason = ""
@@ -355,7 +356,15 @@ class Uplink:
 
     def _note_timeout(self, writer: MirrorWriter, timeout_s: float) -> None:
         if self.is_open and not writer.failure:
-            self.delay.add_timeout(clock.running_s() - self._step_began_s, timeout_s, writer.traffic)
+            # The steps between two timeouts do not wait, because the bases are sent in the background.
+            steps = max(self.step - self._timed_out_step, 1)
+            step_s = (clock.running_s() - self._timed_out_s) / steps
+            self.delay.add_timeout(step_s, timeout_s / steps, writer.traffic)
+            self._restart_timeout_count()
+
+    def _restart_timeout_count(self) -> None:
+        self._timed_out_s = clock.running_s()
+        self._timed_out_step = self.step
 
     def _check_memory(self, needed_bytes: int) -> None:
         """Make host copies from now on only if each rank of this node has room for `needed_bytes`."""

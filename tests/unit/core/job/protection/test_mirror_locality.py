@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from keepstep.client.views.status import _local_mirror_lines
 from keepstep.core.actions import Announce, Persist, SaveCheckpoint
 from keepstep.core.events import AgentJoined, MirrorChanged, StateDescribed
 from keepstep.core.job.machine import JobMachine
@@ -70,7 +71,7 @@ class ShardedJob(CheckpointingJob):
         assert self.local == self.ranks
         return self
 
-    def await_trial(self):
+    def await_retry(self):
         """Return the time until the mirrors are on the network again."""
         began_s = self.now_s
         for _ in range(1000):
@@ -90,6 +91,13 @@ def test_only_the_delayed_mirrors_move() -> None:
     assert job.local == [1]
     assert not job.state.mirrors.uncovered
     assert "the network added 300%" in job.report([1], step_s=1.0).log_text()
+
+
+def test_status_gives_the_delay_and_the_next_retry() -> None:
+    job = ShardedJob()
+    assert job.machine.snapshot()["mirrors"]["slow_network"] is None
+    line = _local_mirror_lines(job.move().run(600).machine.snapshot())[-1]
+    assert line.endswith("the network added 300% to each step; it is tried again in 77 min")
 
 
 def test_many_ranks_move_with_one_announcement_and_four_ledger_entries() -> None:
@@ -156,31 +164,31 @@ def test_delay_during_a_long_save_counts_only_if_it_outlasts_it(recovers: bool) 
     assert bool(job.run(100).local) != recovers
 
 
-def test_trials_become_rarer_until_the_network_keeps_up() -> None:
+def test_retries_become_rarer_until_the_network_keeps_up() -> None:
     job = ShardedJob().move()
     intervals_s = []
     for _ in range(3):
-        intervals_s.append(job.await_trial())
+        intervals_s.append(job.await_retry())
         assert job.report(**SLOW | {"network": "slow_at_first"}).report(step_s=1.0).local == job.ranks
     assert intervals_s[0] > 100 * 12 * 3.0, "twelve delayed steps are below 1% of it"
     assert all(later > 1.9 * earlier for earlier, later in pairwise(intervals_s))
-    job.await_trial()
+    job.await_retry()
     assert not job.report(step_s=1.0).run(10**6).local
-    assert job.move().await_trial() == pytest.approx(intervals_s[0], rel=0.1)
+    assert job.move().await_retry() == pytest.approx(intervals_s[0], rel=0.1)
 
 
 @pytest.mark.parametrize(("failure", "steps"), [("unreachable", 0), ("refused", 20)])
-def test_trial_ends_if_the_other_node_does_not_take_the_mirror(failure: str, steps: int) -> None:
+def test_retry_ends_if_the_other_node_does_not_take_the_mirror(failure: str, steps: int) -> None:
     job = ShardedJob().move()
     own = job.assigned
-    job.await_trial()
+    job.await_retry()
     assert job.report(covered_on=own, failure=failure).run(steps).assigned == own
 
 
-def test_failed_trial_ends_the_moves_that_wait_for_room() -> None:
+def test_failed_retry_ends_the_moves_that_wait_for_room() -> None:
     job = ShardedJob().move()
     own = job.assigned
-    job.await_trial()
+    job.await_retry()
     assert job.report([1, 2], covered_on=own, failure="refused").report([0], **SLOW).assigned == own
 
 
@@ -213,7 +221,7 @@ def test_new_controller_keeps_the_decision_and_the_interval(clock_s: float) -> N
     for node in ("node0", "node1", "node2"):
         workers = tuple(worker.number for worker in members.of_node(node))
         job.send(AgentJoined(node=node, slots=1, peer=f"{node}:1", workers=workers))
-    assert 5000 < job.await_trial() < 5500
+    assert 5000 < job.await_retry() < 5500
 
 
 def test_mirrors_are_local_from_the_start_after_a_rollback() -> None:
