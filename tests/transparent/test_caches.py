@@ -2,10 +2,12 @@
 
 import dataclasses
 import io
+import shutil
 
 import pytest
 import torch
 
+from tests.support.waiting import wait_until
 from tests.transparent.harness import (
     Call,
     JobDescription,
@@ -65,3 +67,39 @@ def test_a_replacement_adds_nothing_to_the_caches_of_a_spare_node(tmp_path, sand
     for node in SPARE_NODES:
         assert all(any(part in name for name in before[node]) for part in expected), before
         assert entries(homes / node) == before[node]
+
+
+@pytest.mark.timeout(900)
+def test_spare_compiles_again_after_a_cleanup_has_removed_its_prepared_header(tmp_path):
+    torch.save({"weight": torch.eye(4)}, weights := io.BytesIO())
+    temporary = tmp_path / "tmp"
+    temporary.mkdir()
+    job = JobDescription(
+        "cached.py",
+        ["header"],
+        preload=None,
+        options=["--drill-interval", "0"],
+        unverified="drills are turned off",
+        environment={
+            "TMPDIR": str(temporary),
+            "TORCHINDUCTOR_CACHE_DIR": str(temporary / "torchinductor_kernels"),
+            "TORCHINDUCTOR_COMPILE_THREADS": "1",
+            "TORCH_HOME": str(tmp_path / "torch"),
+        },
+        inputs={"weights.pt": weights.getvalue()},
+        timeout_s=600,
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+
+    def clean_up(run_dir):
+        log = run_dir / "logs" / "worker-2.stderr"
+        wait_until(lambda: "has loaded Inductor" in log.read_text(), 180, "the spare", ignoring=(OSError,))
+        assert list(temporary.glob("torchinductor_*/precompiled_headers/*.h"))
+        for cache in temporary.glob("torchinductor_*"):
+            shutil.rmtree(cache)
+
+    outcome = run_protected(tmp_path, job, [Call(2, clean_up, pace_s=60), Kill()])
+
+    assert_equivalent(baseline, outcome)
+    # A second worker would hide that the spare has failed.
+    assert "CppCompileError" not in (outcome.run_dir / "logs" / "worker-2.stderr").read_text()

@@ -44,6 +44,10 @@ class IdlePreparation:
             _index_libraries()
             print("keepstep: this spare has loaded Inductor", file=sys.stderr, flush=True)
 
+    def end(self) -> None:
+        """Call when the spare has its rank."""
+        compiler_loading.forget_removed_headers()
+
     def _give_up(self, reason: str) -> NoReturn:
         compiler_loading.forbid_early_loading()
         text = f"cannot load Inductor early ({reason}): this spare exits, and later ones load it in their warm-up"

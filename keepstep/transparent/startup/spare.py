@@ -94,6 +94,7 @@ class _Spare:
         self._exit_if_damaged()
         if process_inputs().known.shared is None:
             self._exit_if_outdated()
+        self._preparation.end()
         guard.lift()
         if self._waiter.migrating:
             sandbox.before_leaving(PrivatePorts(only_if_taken=True).claim_real_ports)

@@ -1,6 +1,7 @@
-"""Fine-tunes a downloaded, compiled model. Usage: cached.py [full]
+"""Fine-tunes a downloaded, compiled model. Usage: cached.py [full | header]
 
 full: also prepare a dataset, and compile kernels, which needs a C++ compiler.
+header: compile kernels with a precompiled header.
 """
 
 import sys
@@ -12,15 +13,16 @@ import torch.distributed as dist
 from torch import nn
 
 full = "full" in sys.argv
+has_header = "header" in sys.argv
 torch._inductor.config.cpp.simdlen = 1
 torch._inductor.config.cpp.vec_isa_ok = False  # saves compiling a test for each instruction set
-torch._inductor.config.cpp_cache_precompile_headers = False
+torch._inductor.config.cpp_cache_precompile_headers = has_header
 
 
 class Model(nn.Linear):
     def forward(self, inputs):
         outputs = inputs @ self.weight
-        return outputs.tanh() if full else outputs
+        return outputs.tanh() if full or has_header else outputs
 
 
 dist.init_process_group("gloo")
