@@ -1,6 +1,6 @@
 """All models, by the name that selects their tests: `python -m pytest tests/model -k NAME`."""
 
-from tests.model import nan_retry
+from tests.model import combiner, nan_retry
 from tests.model import worlds as recovery
 from tests.model.checkpoints import choice
 from tests.model.checkpoints import worlds as checkpoints
@@ -12,6 +12,7 @@ SUITES = {
     "recovery": recovery.SUITE,
     "mirrors": mirrors.SUITE,
     "transparent": transparent.SUITE,
+    "combiner": combiner.SUITE,
     "nan": nan_retry.SUITE,
     "checkpoints": checkpoints.SUITE,
     "own_checkpoints": choice.SUITE,

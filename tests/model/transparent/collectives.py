@@ -59,10 +59,14 @@ class Collectives:
         results = zip(worker.log, script, strict=False)
         return tuple(result for result, one in results if one.group == "replica" and one.equal)
 
+    def is_published(self, state: State, number: int, name: str) -> bool:
+        """Return whether the result of a complete exchange can be read. `tests/model/combiner.py` delays that."""
+        return True
+
     def replay_plan(self, state: State, number: int, step: int) -> ReplayPlan | None:
         """Return the replay plan of a generation, or None until all ranks have sent their log states."""
         logs = state.exchanges[number].logs
-        if len(logs) < len(self.ranks):
+        if len(logs) < len(self.ranks) or not self.is_published(state, number, "logs"):
             return None
         key = (logs, step)
         if key not in self._replay_plans:

@@ -30,6 +30,8 @@ Option = tuple[str, Callable[[State], object]]  # a move's label and effect
 class TransparentModel(Workers):
     """Generates the initial state and the successors of each state."""
 
+    are_ranks_alike = True  # any rank can stand for all in the first fault
+
     def __init__(self, world: World, rules: Rules | None = None) -> None:
         super().__init__(world, rules)
         self._generations: dict[str, Generation] = {}
@@ -106,7 +108,8 @@ class TransparentModel(Workers):
             return
         generation = state.ledger[number]
         if machine.phase is P.VOTE and len(state.exchanges[number].votes) == len(generation.members):
-            yield f"w{x} learns the recovery plan of g{number}", partial(self.learn, x=x)
+            if self.is_published(state, number, "votes"):
+                yield f"w{x} learns the recovery plan of g{number}", partial(self.learn, x=x)
         elif isinstance(receive := self.state_to_get(state, worker), ReceiveState):
             for y in receive.sources:
                 if (source := state.workers[y]) and source.serving and number_of(source) == number:
@@ -142,7 +145,7 @@ class TransparentModel(Workers):
     def _faults(self, state: State) -> Iterator[tuple[str, str, Callable[[State], object]]]:
         """Yield the faults, and the other events that the world has a budget for."""
         newest = state.ledger[-1]
-        symmetric = not self.world.plan and not self.faults_spent(state)  # any rank can stand for all
+        symmetric = self.are_ranks_alike and not self.world.plan and not self.faults_spent(state)
         for x, worker in state.live()[: 1 if symmetric else None]:
             yield "crash", f"CRASH w{x}", partial(self.crash, x=x)
             if (

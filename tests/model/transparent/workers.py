@@ -153,6 +153,8 @@ class Workers(Invariants):
         exchange = state.exchanges[number]
         if number <= 0 or len(exchange.logs) < len(self.ranks) or rank_of(worker) is None:
             return None
+        if not self.is_published(state, number, "logs"):
+            return None
         own = (worker.machine.worker, worker.stage == "warm", worker.stale)
         key = (id(state.ledger[number]), exchange.votes, exchange.logs, own)
         if key not in self._agreed_actions:

@@ -163,6 +163,7 @@ class Exchange(NamedTuple):
     replaced: frozenset[int] | None = None  # according to the first survivor to connect
     reports: frozenset[tuple[int, int, object]] = frozenset()  # (round, worker, its `SurvivorReport` or None)
     has_sets: bool = False  # a member has published the replica sets
+    published: frozenset[str] = frozenset()  # the results, if the model has a combining member
 
 
 class State:
