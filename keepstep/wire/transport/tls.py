@@ -90,6 +90,9 @@ def _context(files: TlsFiles, protocol: int, by_name: bool) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = by_name
     context.verify_mode = ssl.CERT_REQUIRED
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        # Keepstep's clients resume no sessions, and tickets are a fifth of a server's work in a handshake.
+        context.num_tickets = 0
     for flag, path in (("--tls-cert", files.cert), ("--tls-key", files.key), ("--tls-ca", files.ca)):
         try:
             with open(path, "rb"):

@@ -105,3 +105,7 @@ def test_paths_round_trip_through_the_environment(own: Authority) -> None:
     files = own.issue("worker")
     assert TlsFiles.from_environment(files.environment()) == files
     assert TlsFiles.from_environment({"KEEPSTEP_TLS_CERT": "a"}) is None
+
+
+def test_server_issues_no_session_tickets(own: Authority) -> None:
+    assert own.issue("no-tickets").server().num_tickets == 0
