@@ -96,15 +96,13 @@ async def run_agents(configs: list[AgentConfig]) -> None:
 
 
 def share_decoded_values() -> None:
-    """Let this host's ranks share the votes, announcements and replica sets that they all decode, and never change.
+    """Let this host's ranks share the addresses, announcements and replica sets that they all decode, and never change.
 
     That saves gigabytes. The ranks of the other hosts show what it costs to decode them.
     """
     decode = codec.decode
-    decode_vote = functools.cache(decode)
     decode_large = functools.lru_cache(maxsize=8)(decode)
     codec.decode = lambda data: decode_large(bytes(data)) if len(data) > _LARGE_BYTES else decode(data)
-    recovery_steps.codec = SimpleNamespace(encode=codec.encode, decode=decode_vote)
     shared_json = SimpleNamespace(dumps=json.dumps, loads=functools.cache(json.loads))
     peers.json = shared_json
     recovery_steps.json = shared_json

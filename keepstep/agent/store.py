@@ -19,7 +19,7 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import StoreReply, StoreRequest
-from keepstep.wire.store_batch import pack_parts
+from keepstep.wire.store_batch import pack_parts, unpack_parts
 
 MAX_VALUE_BYTES = 16 << 20
 MAX_KEY_CHARS = 4096
@@ -95,6 +95,8 @@ class GenerationStore:
         """Serve a request. If it blocks, return a function that cancels it."""
         try:
             self._check(request)
+            if request.own_key:
+                self._set(request.own_key, request.value)
             if request.op in ("gather", "meet"):
                 reply = self._serve_member(request, answer)
             elif request.op in ("get", "wait"):
@@ -119,7 +121,7 @@ class GenerationStore:
             raise _RejectedError(f"{request.op} takes 1 to {MAX_PARTS} parts, not {request.amount}")
         if len(request.value) > MAX_VALUE_BYTES:
             raise _RejectedError(f"value of {len(request.value)} bytes is larger than {MAX_VALUE_BYTES}")
-        for key in request.keys:
+        for key in (*request.keys, request.own_key) if request.own_key else request.keys:
             if not key or len(key) > MAX_KEY_CHARS:
                 raise _RejectedError(f"a key has 1 to {MAX_KEY_CHARS} characters, not {len(key)}")
             if self._is_past(key) and request.op not in ("delete", "num_keys"):
@@ -132,6 +134,8 @@ class GenerationStore:
         match request.op:
             case "set":
                 self._set(key, request.value)
+            case "multi_set":
+                self._multi_set(request.keys, request.value)
             case "check":
                 number = int(all(key in self._values for key in request.keys))
             case "add":
@@ -215,6 +219,18 @@ class GenerationStore:
             if not wait.missing:
                 self._forget(wait)
                 wait.answer(self._found(wait.request))
+
+    def _multi_set(self, keys: tuple[str, ...], packed: bytes) -> None:
+        try:
+            values = unpack_parts(packed)
+        except WireError as error:
+            raise _RejectedError(str(error)) from None
+        if len(values) != len(keys):
+            raise _RejectedError(f"multi_set has {len(keys)} keys, but {len(values)} values")
+        if (largest := max(map(len, values))) > MAX_VALUE_BYTES:
+            raise _RejectedError(f"value of {largest} bytes is larger than {MAX_VALUE_BYTES}")
+        for key, value in zip(keys, values, strict=True):
+            self._set(key, value)
 
     def _add(self, key: str, amount: int) -> int:
         text = self._values.get(key, b"0")

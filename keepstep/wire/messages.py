@@ -136,16 +136,32 @@ class StoreRequest:
 
     `meet` blocks until `amount` such requests have named the key. With `discard`, the keys of a `meet` or `gather`
     are deleted once `amount` requests have been answered.
+
+    `multi_set` takes one value for each key, packed in the same way. Any request with an `own_key` first sets that key
+    to `value`, which saves each member of an exchange a request.
     """
 
     request: int
-    op: Literal["set", "get", "gather", "meet", "wait", "check", "add", "compare_set", "delete", "num_keys"]
+    op: Literal[
+        "set",
+        "multi_set",
+        "get",
+        "gather",
+        "meet",
+        "wait",
+        "check",
+        "add",
+        "compare_set",
+        "delete",
+        "num_keys",
+    ]
     keys: tuple[str, ...] = ()
     value: bytes = b""
     expected: bytes = b""
     amount: int = 0
     timeout_s: float = 30.0
     discard: bool = False
+    own_key: str = ""
 
 
 @message("StoreReply")

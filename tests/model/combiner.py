@@ -2,7 +2,8 @@
 
 In the other models, a result exists once all members have sent their parts. Here it exists only after one member has
 published it, in a move of its own. Before that move, the member may crash or enter a newer generation. A hang is a
-delay of the move, during which any member may time out. Model-aware mode has only the exchange of votes.
+delay of the move, during which any member may time out. The exchange of addresses precedes the vote in the same way,
+and decides nothing. Model-aware mode has only those two.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from keepstep.core.worker import machine as worker_module
+from keepstep.core.worker import recovery_plan
 from keepstep.errors import InvariantError
 
 
@@ -67,12 +67,12 @@ def replay(model: Model, trace: Sequence[str]) -> tuple[list[Any], str]:
 @contextmanager
 def _use_planner_of(model: Model) -> Iterator[None]:
     """Make the workers use the model's cached recovery planner, if it has one: the same votes recur often."""
-    original = worker_module.compute_plan
-    worker_module.compute_plan = getattr(model, "decide", original)
+    original = recovery_plan.compute_plan
+    recovery_plan.compute_plan = getattr(model, "decide", original)
     try:
         yield
     finally:
-        worker_module.compute_plan = original
+        recovery_plan.compute_plan = original
 
 
 def _search(model: Model, limit: int, start: Any) -> SearchResult:

@@ -26,6 +26,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
+from keepstep.core.worker.recovery_plan import count_votes
 from tests.model.invariants import Invariants
 from tests.model.world import Content, Process, State, lineage_of
 
@@ -164,7 +165,7 @@ class Workers(Invariants):
         self.take(
             state,
             x,
-            VotesCounted(generation=entry.generation.number, votes=tuple(entry.votes.values())),
+            VotesCounted(generation=entry.generation.number, tally=count_votes(tuple(entry.votes.values()))),
         )
         process = state.processes[x]
         if process.machine.phase is P.ROLLING_FORWARD and not self.world.fine:

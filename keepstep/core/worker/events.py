@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keepstep.core.types import Generation, Lineage, RecoveryPlan, Vote
+from keepstep.core.worker.recovery_plan import VoteTally
 
 # ---- events -------------------------------------------------------------------------------------
 
@@ -104,10 +105,10 @@ class Connected:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VotesCounted:
-    """Every member's vote of `generation` is known."""
+    """Every member's vote of `generation` has been counted."""
 
     generation: int
-    votes: tuple[Vote, ...]
+    tally: VoteTally
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -74,7 +74,7 @@ from keepstep.core.worker.events import (
     WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import INTERRUPTIBLE, MASKED, WorkerPhase
-from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
+from keepstep.core.worker.recovery_plan import VoteTally
 from keepstep.errors import InvariantError
 
 ANY_STEP = -1
@@ -195,7 +195,7 @@ class WorkerMachine(PlannedSwitch):
         self.attempt: Attempt | None = None
         self._ahead: tuple[Generation, Lineage, Attempt, Lineage] | None = None
         self.recovery_plan: RecoveryPlan | None = None
-        self._votes: tuple[Vote, ...] = ()
+        self._tally: VoteTally | None = None
         self._history: deque[tuple[WorkerPhase, WorkerMachineEvent]] = deque(maxlen=HISTORY_LENGTH)
 
     @property
@@ -223,11 +223,7 @@ class WorkerMachine(PlannedSwitch):
     @property
     def sources(self) -> tuple[int, ...]:
         """The members that hold this worker's shard at the recovery plan's target step."""
-        return (
-            ()
-            if self.recovery_plan is None
-            else sources_for(self._votes, self.recovery_plan.courses, self.worker)
-        )
+        return () if self._tally is None else self._tally.sources_for(self.worker)
 
     def _look_ahead(self) -> tuple[Attempt, Lineage]:
         """Return the next attempt and the lineage after it. Cached, because each step needs it several times."""
@@ -374,7 +370,10 @@ class WorkerMachine(PlannedSwitch):
         new, self.next_generation = self.next_generation, None
         assert new is not None
         self.generation, self._plan, self._due, self._awaited_plan = new, None, None, 0
-        self.recovery_plan, self._votes, self._barrier_value, self._failed_masked = None, (), 0, False
+        self.recovery_plan = None
+        self._tally = None
+        self._barrier_value = 0
+        self._failed_masked = False
         self.mirrored, self._current = (), self._current and not self._is_donor()
         self.phase = WorkerPhase.CONNECT
         return [Connect(generation=new)]
@@ -420,9 +419,10 @@ class WorkerMachine(PlannedSwitch):
         assert self.generation is not None
         if event.generation != self.generation.number:
             return []
-        if sorted(vote.worker for vote in event.votes) != sorted(self.generation.members):
+        if event.tally.plan.courses.keys() != set(self.generation.members):
             raise self._invariant_error(event, "the votes are not exactly those of the generation's members")
-        self._votes, self.recovery_plan = event.votes, compute_plan(event.votes)
+        self._tally = event.tally
+        self.recovery_plan = event.tally.plan
         course = self.recovery_plan.courses[self.worker]
         self._current = course in (Course.KEEP, Course.ROLL) and not self._is_donor()
         match course:
@@ -439,8 +439,7 @@ class WorkerMachine(PlannedSwitch):
                 return []
             case Course.RECEIVE:
                 self.phase = WorkerPhase.RECEIVE
-                sources = sources_for(self._votes, self.recovery_plan.courses, self.worker)
-                return [ReceiveState(sources=sources, recovery_plan=self.recovery_plan)]
+                return [ReceiveState(sources=self.sources, recovery_plan=self.recovery_plan)]
             case Course.REBUILD:
                 self.phase = WorkerPhase.RECEIVE
                 return [RebuildState(recovery_plan=self.recovery_plan)]
@@ -465,7 +464,8 @@ class WorkerMachine(PlannedSwitch):
     def _serve(self) -> list[WorkerAction]:
         assert self.recovery_plan is not None
         assert self.generation is not None
-        targets = targets_for(self._votes, self.recovery_plan.courses, self.worker)
+        assert self._tally is not None
+        targets = self._tally.targets_for(self.worker)
         running = tuple(target for target in targets if target in self.generation.ranks)
         return [ServeState(targets=running, recovery_plan=self.recovery_plan)] if running else []
 

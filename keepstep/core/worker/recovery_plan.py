@@ -1,14 +1,47 @@
 """Compute the recovery plan from a generation's votes.
 
-This is a pure function of the votes, so every member arrives at the same plan.
+This is a pure function of the votes, which one member evaluates for all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from keepstep.core.text import numbers
 from keepstep.core.types import Course, Lineage, RecoveryPlan, Vote
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class VoteTally:
+    """The recovery plan, and what else the members need to know of the votes.
+
+    Attributes:
+        shards: By worker, a number that is equal for the members that need the same shard.
+    """
+
+    plan: RecoveryPlan
+    shards: Mapping[int, int]
+
+    def sources_for(self, worker: int) -> tuple[int, ...]:
+        """Return, sorted, the members that will hold the shard of `worker` at the target step."""
+        return self._replicas(worker, _HOLDING)
+
+    def targets_for(self, worker: int) -> tuple[int, ...]:
+        """Return, sorted, the members that need the shard of `worker`. The caller excludes donors."""
+        return self._replicas(worker, (Course.RECEIVE,))
+
+    def _replicas(self, worker: int, courses: Sequence[Course]) -> tuple[int, ...]:
+        own = self.shards[worker]
+        replicas = (member for member, shard in self.shards.items() if shard == own)
+        return tuple(sorted(member for member in replicas if self.plan.courses[member] in courses))
+
+
+def count_votes(votes: Sequence[Vote]) -> VoteTally:
+    """Compute the plan, and number the shards in the order of the votes."""
+    shard_numbers: dict[str, int] = {}
+    shards = {vote.worker: shard_numbers.setdefault(vote.shard, len(shard_numbers)) for vote in votes}
+    return VoteTally(plan=compute_plan(votes), shards=shards)
 
 
 def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
@@ -80,7 +113,7 @@ def newest_lineage(votes: Sequence[Vote], step: int) -> Lineage:
 
 
 def _newness(lineage: Lineage) -> tuple[tuple[int, ...], str]:
-    """Return a sort key. The digest only breaks ties, so that every member chooses the same lineage."""
+    """Return a sort key. The digest only breaks ties, so that the order of the votes does not matter."""
     return lineage.newness(), lineage.digest
 
 
@@ -97,18 +130,6 @@ def course_towards(vote: Vote, step: int, reference: Lineage) -> Course:
         and vote.lineage.extend(vote.attempt).digest == reference.digest
     )
     return Course.ROLL if reaches else Course.RECEIVE
-
-
-def sources_for(votes: Sequence[Vote], courses: Mapping[int, Course], worker: int) -> tuple[int, ...]:
-    """Return, sorted, the members that will hold the shard of `worker` at the target step."""
-    shard = next(vote.shard for vote in votes if vote.worker == worker)
-    return tuple(sorted(v.worker for v in votes if v.shard == shard and courses[v.worker] in _HOLDING))
-
-
-def targets_for(votes: Sequence[Vote], courses: Mapping[int, Course], worker: int) -> tuple[int, ...]:
-    """Return, sorted, the members that need the shard of `worker`. The caller excludes donors."""
-    shard = next(vote.shard for vote in votes if vote.worker == worker)
-    return tuple(sorted(v.worker for v in votes if v.shard == shard and courses[v.worker] is Course.RECEIVE))
 
 
 _HOLDING = (Course.KEEP, Course.ROLL)

@@ -4,7 +4,7 @@ Each rank logs its collectives since the last commit point, by channel. A channe
 direction of a point-to-point pair and tag. Its entries are numbered from 0 in each segment and complete in
 order, but on each member separately.
 
-The plan is a pure function of the ranks' log states, so every member arrives at the same one.
+The plan is a pure function of the ranks' log states, which one rank evaluates for all.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class ReplayPlan:
     """The replay of one generation.
 
     Attributes:
-        channels: The plan of each channel that some rank knows.
+        channels: The plan of each channel that some rank knows. A rank receives only those that it is a member of.
         restart: The ranks whose workers must be restarted, because their logs are not replayable, or lack
             entries that another member needs. `channels` treats their logs as empty.
     """

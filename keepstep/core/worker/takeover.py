@@ -155,7 +155,7 @@ def before_vote(
     """Prepare to restart once all survivors are at the same step, because a stash holds only one.
 
     Args:
-        reports: Those of all survivors, including `own`.
+        reports: Those of all survivors, including `own`. Equal ones may be listed only once.
         mirror_has_gradients: Whether the rank's own mirror reaches its `next_lineage`.
     """
     if not any(report.wants_restart for report in reports):

@@ -48,6 +48,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.core.worker.recovery_plan import count_votes
 from keepstep.sim.cluster import api
 from keepstep.sim.cluster.migration import VirtualMigrationSource, VirtualMigrationTarget
 from keepstep.sim.cluster.mirrors import VirtualMirrorWriter
@@ -269,7 +270,7 @@ class VirtualWorker:
     def votes_counted(self, communicator: api.CommunicatorApi) -> None:
         self._invalidate_callbacks()
         number = communicator.generation.number
-        self.handle(VotesCounted(generation=number, votes=tuple(communicator.votes.values())))
+        self.handle(VotesCounted(generation=number, tally=count_votes(tuple(communicator.votes.values()))))
         plan = self.machine.recovery_plan
         if not self.alive or plan is None:
             return

@@ -248,12 +248,13 @@ class RecoveryThread:
             )
         assert session.store is not None
         rank = generation.ranks.index(session.worker)
-        exchange = SurvivorExchange.join(session.store, rank, len(generation.ranks), replaced)
+        limit_s = timeout_s(session, "members")
+        exchange = SurvivorExchange.join(session.store, rank, len(generation.ranks), replaced, limit_s)
         if exchange is None:
             return
         for rounds_left in reversed(range(takeover.REPORT_ROUNDS)):
             own = self._report(replaced, exchange.lost_rank)
-            reports = exchange.next_round(own, timeout_s(session, "members"))
+            reports = exchange.next_round(own)
             if reports is None:
                 return
             action = self._decide(rank, own, reports)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Set
+from collections.abc import Sequence, Set
 
 from keepstep.core.worker.takeover import SurvivorReport
+from keepstep.worker.groups.exchange import CombinedExchange
 from keepstep.worker.groups.store import AgentStore
 
 _PREFIX = "survivors/"
@@ -19,7 +20,10 @@ class SurvivorExchange:
         lost_rank: The replaced rank whose mirror this survivor looks up, if any. No two look up the same.
     """
 
-    def __init__(self, store: AgentStore, rank: int, world_size: int, replaced: Set[int]) -> None:
+    def __init__(
+        self, store: AgentStore, rank: int, world_size: int, replaced: Set[int], limit_s: float
+    ) -> None:
+        self._limit_s = limit_s
         self._store = store
         self._index = rank - sum(other < rank for other in replaced)
         self._count = world_size - len(replaced)
@@ -28,29 +32,38 @@ class SurvivorExchange:
 
     @classmethod
     def join(
-        cls, store: AgentStore, rank: int, world_size: int, replaced: Set[int]
+        cls, store: AgentStore, rank: int, world_size: int, replaced: Set[int], limit_s: float
     ) -> SurvivorExchange | None:
         """Return the exchange, or None if this rank must vote first. Every rank that has ever voted must call this.
 
         After a failure during a recovery, ranks may disagree on which are `replaced`. The first to arrive decides whom
-        all wait for. A rank that disagrees sends an empty report, which leaves all restarts to the vote.
+        all wait for. A rank that disagrees sends an empty report, which leaves all restarts to the vote. It waits for
+        the others too, because it may be the one that combines the reports.
         """
         agreed = set(json.loads(store.compare_set(f"{_PREFIX}replaced", "", json.dumps(sorted(replaced)))))
         if not agreed or rank in agreed:
             return None
-        exchange = cls(store, rank, world_size, agreed)
+        exchange = cls(store, rank, world_size, agreed, limit_s)
         if agreed != replaced:
-            exchange._send(None)
+            exchange.next_round(None)
             return None
         return exchange
 
-    def next_round(self, own: SurvivorReport, limit_s: float) -> list[SurvivorReport] | None:
-        """Return the reports of all survivors, or None if one is empty."""
-        self._send(dataclasses.asdict(own))
-        parts = self._store.gather(f"{_PREFIX}{self._round}/", self._count, limit_s)
+    def next_round(self, own: SurvivorReport | None) -> list[SurvivorReport] | None:
+        """Return the distinct reports of all survivors, or None if one is empty."""
+        exchange = CombinedExchange(
+            store=self._store,
+            prefix=f"{_PREFIX}{self._round}/",
+            index=self._index,
+            count=self._count,
+            timeout_s=self._limit_s,
+        )
         self._round += 1
-        reports = [json.loads(part) for part in parts]
+        encoded = json.dumps(None if own is None else dataclasses.asdict(own)).encode()
+        reports = [json.loads(line) for line in exchange.combine(encoded, _distinct).splitlines()]
         return None if None in reports else [SurvivorReport(**fields) for fields in reports]
 
-    def _send(self, fields: dict[str, object] | None) -> None:
-        self._store.set(f"{_PREFIX}{self._round}/{self._index}", json.dumps(fields))
+
+def _distinct(reports: Sequence[bytes]) -> bytes:
+    """Drop repeated reports. Few remain in a job of any size, because a report does not name its rank."""
+    return b"\n".join(dict.fromkeys(reports))

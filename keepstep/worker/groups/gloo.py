@@ -292,18 +292,23 @@ _NUMBER_BYTES = 8
 
 
 class GlooAddresses:
-    """Fetches the addresses of all ranks of one connecting group in a single store request.
+    """Exchanges the addresses of all ranks of one connecting group in a single store request.
 
     gloo requests each rank's address separately, which would keep the store busy for 20 minutes at 2,000
     ranks. An address ends with one connection number per rank. These are normally consecutive, so only the
     first is stored. Other values are stored unchanged.
 
-    The keys are `prefix` + rank, for `size` ranks. `gather(timeout_s)` waits for all values and returns them.
+    The keys are `prefix` + rank, for `size` ranks. `exchange(key, value, timeout_s)` stores this rank's value, and
+    returns those of all ranks.
     """
 
-    def __init__(self, prefix: str, size: int, gather: Callable[[float | None], Sequence[bytes]]) -> None:
+    def __init__(
+        self, prefix: str, size: int, exchange: Callable[[str, bytes, float | None], Sequence[bytes]]
+    ) -> None:
         self._ranks = {f"{prefix}{rank}": rank for rank in range(size)}
-        self._gather = gather
+        self._exchange = exchange
+        self._own_key = ""
+        self._own_value = b""
         self._values: Sequence[bytes] = ()
         self.on_numbered: Callable[[], None] = lambda: None  # gloo has numbered this rank's connections
 
@@ -314,16 +319,18 @@ class GlooAddresses:
     def load(self, timeout_s: float | None = None) -> None:
         """Wait for all addresses, unless they are already loaded."""
         if not self._values:
-            self._values = self._gather(timeout_s)
+            self._values = self._exchange(self._own_key, self._own_value, timeout_s)
 
     def get(self, key: str) -> bytes:
         """Return the value that gloo wrote under `key`."""
         self.load()
         return unfold(self._values[self._ranks[key]], len(self._ranks))
 
-    def folded(self, value: bytes) -> bytes:
-        """Return `value` in the form in which it is stored."""
-        return fold(value, len(self._ranks))
+    def set(self, key: str, value: bytes) -> None:
+        """Keep this rank's address for `load`. gloo asks for the others' next, since it connects all pairs at once."""
+        self._own_key = key
+        self._own_value = fold(value, len(self._ranks))
+        self.on_numbered()
 
 
 def fold(value: bytes, size: int) -> bytes:

@@ -17,7 +17,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -25,7 +25,7 @@ from keepstep import clock
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire import codec
 from keepstep.wire.messages import StoreReply, StoreRequest
-from keepstep.wire.store_batch import unpack_parts
+from keepstep.wire.store_batch import pack_parts, unpack_parts
 from keepstep.wire.transport import framing
 from keepstep.worker.groups.gloo import GlooAddresses
 
@@ -38,9 +38,17 @@ _REDIAL_INTERVAL_S = 0.25
 # A silent agent makes each attempt slow. Requests then fail at once for this multiple of the time that it took.
 _RETRY_FACTOR = 20
 _MAX_RETRY_S = 1800.0
+_MAX_NAMED_KEYS = 16  # in an error
 _ABORTED = "the store of this generation was aborted"
 
 _Dial = Callable[[Callable[[socket.socket], None]], socket.socket]
+
+
+class OwnPart(NamedTuple):
+    """A key that a member of an exchange sets with the request in which it waits for the others."""
+
+    key: str
+    value: bytes
 
 
 class StoreAborted(ProtectionError):  # noqa: N818 - reads better at the call sites
@@ -267,8 +275,16 @@ class AgentStore(dist.Store):
             return self._accepted(request, connection.await_reply(request, None))
 
     def _new_request(
-        self, op: Any, keys: Sequence[str], *, timeout_s: float | None = None, **fields: Any
+        self,
+        op: Any,
+        keys: Sequence[str],
+        *,
+        timeout_s: float | None = None,
+        own: OwnPart | None = None,
+        **fields: Any,
     ) -> StoreRequest:
+        if own is not None:
+            fields.update(own_key=self._prefix + own.key, value=own.value)
         return StoreRequest(
             request=next(self._requests),
             op=op,
@@ -281,7 +297,9 @@ class AgentStore(dist.Store):
         """Return the reply, or raise its error."""
         if reply.ok:
             return reply
-        keys = ", ".join(key.removeprefix(self._prefix) for key in request.keys)
+        keys = ", ".join(key.removeprefix(self._prefix) for key in request.keys[:_MAX_NAMED_KEYS])
+        if len(request.keys) > _MAX_NAMED_KEYS:
+            keys += ", ..."
         if reply.detail == "timeout":
             missing = f"{keys}{reply.number}" if request.op == "gather" else keys
             raise TimeoutError(f"{request.op} {missing}: timed out after {request.timeout_s:.1f} s")
@@ -296,9 +314,9 @@ class AgentStore(dist.Store):
     def set(self, key: str, value: bytes | str) -> None:
         plain = value.encode() if isinstance(value, str) else bytes(value)
         if (addresses := self._addresses_of([key])) is not None:
-            addresses.on_numbered()
-            plain = addresses.folded(plain)
-        self._request("set", [key], value=plain)
+            addresses.set(key, plain)
+        else:
+            self._request("set", [key], value=plain)
 
     def get(self, key: str) -> bytes:
         if (addresses := self._addresses_of([key])) is not None:
@@ -335,15 +353,40 @@ class AgentStore(dist.Store):
     # ---- extensions -----------------------------------------------------------------------------
 
     def gather(
-        self, prefix: str, count: int, timeout_s: float | None = None, *, discard: bool = False
+        self,
+        prefix: str,
+        count: int,
+        timeout_s: float | None = None,
+        *,
+        discard: bool = False,
+        own: OwnPart | None = None,
     ) -> tuple[bytes, ...]:
         """Wait for the write-once keys `prefix` + 0 to `count` - 1, and return their values in one request.
 
         Args:
             discard: Each writer calls this once, after its write, and the keys are deleted after the last.
         """
-        reply = self._request("gather", [prefix], amount=count, timeout_s=timeout_s, discard=discard)
+        reply = self._request("gather", [prefix], amount=count, timeout_s=timeout_s, discard=discard, own=own)
         return unpack_parts(reply.values[0])
+
+    def first_missing(self, prefix: str, count: int) -> int | None:
+        """Return the first part that a `gather` would have to wait for, if any."""
+        connection = self._current_connection()
+        request = self._new_request("gather", [prefix], amount=count, timeout_s=_CHECK_INTERVAL_S)
+        with connection.pending(request):
+            reply = connection.await_reply(request, None)
+        if reply.detail == "timeout":
+            return reply.number
+        self._accepted(request, reply)
+        return None
+
+    def set_all(self, values: Mapping[str, bytes]) -> None:
+        """Set several keys in one request."""
+        self._request("multi_set", list(values), value=pack_parts(list(values.values())))
+
+    def set_and_get(self, own: OwnPart, keys: Sequence[str], timeout_s: float) -> tuple[bytes, ...]:
+        """Set one key and wait for the values of `keys`, in one request."""
+        return self._request("get", keys, timeout_s=timeout_s, own=own).values
 
     def meet(
         self,
@@ -396,9 +439,11 @@ class AgentStore(dist.Store):
     def connecting(self, name: str, size: int) -> Iterator[dist.Store]:
         """Yield the store for connecting one gloo group of `size` ranks."""
         prefix = f"{name}/0/"  # gloo prefixes its keys with the device index; there is one device
-        addresses = GlooAddresses(
-            prefix, size, lambda limit_s: self.gather(prefix, size, limit_s, discard=True)
-        )
+
+        def exchange(key: str, address: bytes, limit_s: float | None) -> tuple[bytes, ...]:
+            return self.gather(prefix, size, limit_s, discard=True, own=OwnPart(key, address))
+
+        addresses = GlooAddresses(prefix, size, exchange)
         # An address is only short if its connection numbers are consecutive. So groups take turns until they have
         # written theirs, which needs no peer.
         with contextlib.ExitStack() as turn:

@@ -24,7 +24,7 @@ from keepstep.core.worker.events import (
     WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import WorkerPhase as P
-from keepstep.core.worker.recovery_plan import sources_for
+from keepstep.core.worker.recovery_plan import VoteTally, count_votes
 from keepstep.core.worker.takeover import RankAfterVote, Restart
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.invariants import Invariants
@@ -48,6 +48,12 @@ class Workers(Invariants):
         super().__init__(world, rules)
         self.machines = Machines()
         self._agreed_actions: dict[object, object] = {}
+        self._tallies: dict[frozenset[Vote], VoteTally] = {}
+
+    def tally(self, votes: frozenset[Vote]) -> VoteTally:
+        if votes not in self._tallies:
+            self._tallies[votes] = count_votes(sorted(votes, key=lambda vote: vote.worker))
+        return self._tallies[votes]
 
     def dispatch(self, state: State, x: int, event: WorkerMachineEvent) -> None:
         machine, actions = self.machines.step(state.worker(x).machine, event)
@@ -115,8 +121,7 @@ class Workers(Invariants):
         if course is Course.ROLLBACK:
             state.outcome = "rollback"
             return course
-        ordered = tuple(sorted(votes, key=lambda vote: vote.worker))
-        self.dispatch(state, x, VotesCounted(generation=number, votes=ordered))
+        self.dispatch(state, x, VotesCounted(generation=number, tally=self.tally(votes)))
         worker = state.worker(x)
         if (rank := rank_of(worker)) is not None:
             action = self.takeover.after_vote(self.facts(state, worker))
@@ -141,7 +146,7 @@ class Workers(Invariants):
             worker=x,
             generation=state.ledger[number],
             recovery_plan=plan,
-            sources=sources_for(tuple(votes), plan.courses, x),
+            sources=self.tally(votes).sources_for(x),
             is_replacement=worker.stage == "warm",
             # The real thread first waits for a roll, whose update ends the stale segment.
             is_stale=worker.stale and plan.courses[x] is not Course.ROLL,

@@ -110,7 +110,7 @@ class Machines:
     def _intern(self, machine: WorkerMachine) -> WorkerMachine:
         # Votes and the plan matter only until the worker has acted on them.
         settled = machine.phase not in (WorkerPhase.ROLLING_FORWARD, WorkerPhase.RECEIVE)
-        ignored = ("_history", "_ahead", *(("_votes", "recovery_plan") if settled else ()))
+        ignored = ("_history", "_ahead", *(("_tally", "recovery_plan") if settled else ()))
         key = repr([value for name, value in vars(machine).items() if name not in ignored])
         return self._states.setdefault(key, machine)
 

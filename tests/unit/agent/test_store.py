@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from keepstep.agent import store as module
-from keepstep.agent.store import GenerationStore
+from keepstep.agent.store import MAX_VALUE_BYTES, GenerationStore
 from keepstep.wire.messages import StoreReply, StoreRequest
+from keepstep.wire.store_batch import pack_parts
 
 
 class Client:
@@ -181,5 +182,20 @@ def test_previous_generation_takes_no_room_from_a_recovery(monkeypatch: pytest.M
             assert c.ask("set", f"g{generation}/a", value=bytes(10)).ok
             assert "10 bytes" in c.ask("set", f"g{generation}/a", value=bytes(11)).detail
             assert "1 keys" in c.ask("set", f"g{generation}/b").detail
+
+    run(scenario)
+
+
+def test_invalid_multi_set_or_own_key_stores_nothing() -> None:
+    async def scenario(c: Client) -> None:
+        c.store.announce(2)
+        oversized = pack_parts([b"", bytes(MAX_VALUE_BYTES + 1)])
+        assert "cannot decompress" in c.ask("multi_set", "g2/a", value=b"plain").detail
+        assert "2 keys, but 1 values" in c.ask("multi_set", "g2/a", "g2/b", value=pack_parts([b""])).detail
+        assert "is larger than" in c.ask("multi_set", "g2/a", "g2/b", value=oversized).detail
+        assert "is over" in c.ask("multi_set", "g0/a", value=pack_parts([b""])).detail
+        assert "is over" in c.ask("get", "g2/a", own_key="g0/a").detail
+        assert "characters" in c.ask("get", "g2/a", own_key="a" * 5000).detail
+        assert c.ask("num_keys").number == 0
 
     run(scenario)

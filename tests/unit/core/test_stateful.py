@@ -44,6 +44,7 @@ from keepstep.core.worker.events import (
     VotesCounted,
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
+from keepstep.core.worker.recovery_plan import count_votes
 
 pytestmark = pytest.mark.slow
 
@@ -257,7 +258,7 @@ class AnyWorker(RuleBasedStateMachine):
         if ahead and mine.attempt is not None:
             lineage = lineage.extend(mine.attempt)
         replica = Vote(worker=1, rank=1, shard="a", held_shard="a", step=lineage.step, lineage=lineage)
-        self.take(VotesCounted(generation=generation.number, votes=(mine, replica)))
+        self.take(VotesCounted(generation=generation.number, tally=count_votes((mine, replica))))
 
     @precondition(lambda self: self.on(WorkerPhase.RECEIVE))
     @rule(whole=st.booleans())

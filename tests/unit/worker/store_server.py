@@ -9,15 +9,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.agent.store import GenerationStore, StoreSession, encode_reply
+from keepstep.wire.messages import StoreReply
 from keepstep.wire.transport.framing import frame, read_frame
 from keepstep.worker.groups.store import AgentStore
 
 
 class StoreServer:
-    """Serves a store. `requests` counts the requests of all clients."""
+    """Serves a store. It counts the requests of all clients, and the bytes of the values in its replies."""
 
     def __init__(self, folder: Path) -> None:
         self.requests = 0
+        self.value_bytes_sent = 0
         self._path = str(folder / "store")
         self._store = GenerationStore()
         self._writers: set[asyncio.StreamWriter] = set()
@@ -47,7 +49,12 @@ class StoreServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.add(writer)
-        session = StoreSession(self._store, lambda reply: writer.write(frame(encode_reply(reply))))
+
+        def send(reply: StoreReply) -> None:
+            self.value_bytes_sent += sum(map(len, reply.values))
+            writer.write(frame(encode_reply(reply)))
+
+        session = StoreSession(self._store, send)
         while (data := await read_frame(reader)) is not None:
             self.requests += 1
             session.received(data)

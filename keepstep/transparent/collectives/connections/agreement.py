@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from keepstep import clock
-from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
+from keepstep.core.worker.replay_plan import (
+    ChannelPlan,
+    ChannelState,
+    LogState,
+    ReplayPlan,
+    compute_replay_plan,
+)
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.operations.calls import MESSAGES
 from keepstep.transparent.collectives.operations.log import LATE_TASK, CollectiveLog, LoggedCollective
+from keepstep.worker.groups.exchange import CombinedExchange, CombinedResult
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -89,10 +97,25 @@ class Agreement:
         return None
 
 
+class _ChannelResult(NamedTuple):
+    """A `ChannelPlan`, and what a replacement on the channel is checked against.
+
+    Attributes:
+        issued: The largest number of entries that a member has issued.
+        publisher: The rank that publishes their signatures, or None if no member reads them.
+    """
+
+    start: int
+    held: int
+    holder: int | None
+    issued: int
+    publisher: int | None
+
+
 def agree(
     link: GenerationGroups, log: CollectiveLog, *, keeps: bool, is_replacement: bool, batched: Collection[str]
 ) -> Agreement:
-    """Publish this rank's frozen log, and compute the plan from all of them. Store errors propagate."""
+    """Publish this rank's frozen log, and learn its part of the plan from rank 0. Store errors propagate."""
     session, store, ranks = link.session, link.store, link.generation.ranks
     with log.lock:
         own = dict(log.channels) if keeps else {}
@@ -106,36 +129,72 @@ def agree(
             "batched": sorted(batched),
         }
     limit_s = timeout_s(session, "vote")
-    store.set(f"log/{link.rank}", json.dumps(shorten_groups(store, report)))
-    reports = expand_groups([json.loads(data) for data in store.gather("log/", len(ranks), limit_s)])
-    plan = _plan(ranks, reports)
-    if problem := next((one["problem"] for one in reports if one["problem"]), ""):
-        session.log(f"the collectives since the last step cannot be replayed: {problem}")
-        plan = replace(plan, restart=frozenset(range(len(ranks))))
+    exchange = CombinedExchange(
+        store=store, prefix="log/", index=link.rank, count=len(ranks), timeout_s=limit_s
+    )
+    encoded = json.dumps(shorten_groups(store, report)).encode()
+    shared, own_channels = map(
+        json.loads, exchange.combine_for_each(encoded, functools.partial(_combine, ranks))
+    )
+    if shared["problem"]:
+        session.log(f"the collectives since the last step cannot be replayed: {shared['problem']}")
+    results = {_rename(name, shared["groups"]): _ChannelResult(*row) for name, row in own_channels.items()}
     expected = {}
-    for name, (count, furthest) in ({} if plan.restart else _furthest(reports)).items():
-        members, key = channels.members(name), f"signatures/{channels.digest(name)}"
-        if link.rank == furthest and any(reports[rank]["replacement"] for rank in members):
+    for name, result in results.items():
+        key = f"signatures/{channels.digest(name)}"
+        if result.publisher == link.rank:
             with log.lock:
                 first, entries = own[name].retained_from, list(own[name].entries)
             _publish_signatures(store, key, first, entries)
-        elif is_replacement and link.rank in members:
-            expected[name] = (count, key)
+        elif is_replacement and result.publisher is not None:
+            expected[name] = (result.issued, key)
     return Agreement(
-        plan,
-        frozenset(key for one in reports for key in one["batched"]),
+        ReplayPlan(
+            {name: ChannelPlan(result.start, result.held, result.holder) for name, result in results.items()},
+            frozenset(rank for rank, restarts in enumerate(shared["restarts"]) if restarts),
+        ),
+        frozenset(shared["batched"]),
         {
             name: Expected(count, *_fetch_signatures(store, key, limit_s))
             for name, (count, key) in expected.items()
         },
-        any(one["replacement"] for one in reports),
+        shared["has_replacements"],
     )
+
+
+def _combine(workers: Sequence[int], encoded: Sequence[bytes]) -> CombinedResult:
+    """Compute the plan. Each rank gets only its own channels, because their total number grows with the job."""
+    reports = [json.loads(data) for data in encoded]
+    groups = {digest: key for report in reports for digest, key in report["groups"].items()}
+    digests = {key: digest for digest, key in groups.items()}
+    reports = expand_groups(reports)
+    plan = _plan(workers, reports)
+    problem = next((report["problem"] for report in reports if report["problem"]), "")
+    replacements = {rank for rank, report in enumerate(reports) if report["replacement"]}
+    furthest = {} if problem or plan.restart else _furthest(reports)
+    by_rank: list[dict[str, _ChannelResult]] = [{} for _ in workers]
+    for name, channel in plan.channels.items():
+        members = channels.members(name)
+        is_checked = name in furthest and not replacements.isdisjoint(members)
+        issued, publisher = furthest[name] if is_checked else (0, None)
+        result = _ChannelResult(channel.start, channel.held, channel.holder, issued, publisher)
+        short_name = _rename(name, digests)
+        for rank in members:
+            by_rank[rank][short_name] = result
+    shared = {
+        "problem": problem,
+        "restarts": [bool(problem) or rank in plan.restart for rank in range(len(workers))],
+        "groups": groups,
+        "batched": sorted({key for report in reports for key in report["batched"]}),
+        "has_replacements": bool(replacements),
+    }
+    return CombinedResult(json.dumps(shared).encode(), [json.dumps(results).encode() for results in by_rank])
 
 
 def shorten_groups(store: AgentStore, report: Mapping[str, Any]) -> dict[str, Any]:
     """Replace a report's long group keys by digests, which only the first rank to use them explains.
 
-    The key of an unevenly spaced group lists all its ranks, and every rank reads the reports of all of them.
+    The key of an unevenly spaced group lists all its ranks, and each of them reports it.
     """
     keys = {name.partition("/")[0] for name in (*report["channels"], *report["batched"])}
     digests = {key: channels.digest(key) for key in keys if len(key) > _MAX_GROUP_KEY_CHARS}
@@ -149,15 +208,16 @@ def expand_groups(reports: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [_rename_groups(report, keys) for report in reports] if keys else reports
 
 
-def _rename_groups(report: Mapping[str, Any], keys: Mapping[str, str]) -> dict[str, Any]:
-    def rename(name: str) -> str:
-        key, slash, rest = name.partition("/")
-        return sys.intern(keys.get(key, key) + slash + rest)  # thousands of reports have the same name
+def _rename(name: str, keys: Mapping[str, str]) -> str:
+    key, slash, rest = name.partition("/")
+    return sys.intern(keys.get(key, key) + slash + rest)  # thousands of reports have the same name
 
+
+def _rename_groups(report: Mapping[str, Any], keys: Mapping[str, str]) -> dict[str, Any]:
     return {
         **report,
-        "channels": {rename(name): counts for name, counts in report["channels"].items()},
-        "batched": list(map(rename, report["batched"])),
+        "channels": {_rename(name, keys): counts for name, counts in report["channels"].items()},
+        "batched": [_rename(key, keys) for key in report["batched"]],
     }
 
 

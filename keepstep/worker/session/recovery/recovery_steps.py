@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
@@ -24,9 +25,11 @@ from keepstep.core.worker.events import (
     VotesCounted,
 )
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.core.worker.recovery_plan import VoteTally, count_votes
 from keepstep.errors import KeepstepError, ProtectionError, UsageError
 from keepstep.wire import codec
 from keepstep.worker.groups.barriers import LocalBarrier
+from keepstep.worker.groups.exchange import CombinedExchange
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.store import AgentStore
@@ -94,28 +97,47 @@ def make_fabric(session: Session) -> GlooFabric:
     return GlooFabric(host)
 
 
+def _among_members(session: Session, generation: Generation, prefix: str, timeout: str) -> CombinedExchange:
+    assert session.store is not None
+    members = generation.members
+    return CombinedExchange(
+        store=session.store,
+        prefix=prefix,
+        index=members.index(session.worker),
+        count=len(members),
+        timeout_s=timeouts.timeout_s(session, timeout),
+    )
+
+
 def rendezvous(session: Session, generation: Generation) -> None:
     """Wait for all members and exchange their addresses. Store errors propagate."""
-    store, fabric, identity = session.store, session.fabric, session.identity
-    assert store is not None
+    fabric = session.fabric
+    identity = session.identity
     assert fabric is not None
     own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.segment_path}
-    members = generation.members
-    store.set(f"member/{members.index(session.worker)}", json.dumps(own))
-    arrived = store.gather("member/", len(members), timeouts.timeout_s(session, "members"))
-    segments = {}
-    for member, data in zip(members, arrived, strict=True):
-        other = json.loads(data)
-        if member != session.worker:
-            fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])
-        if other["node"] == identity.node:
-            segments[member] = str(other["page"])
-    has_rank = session.worker in generation.ranks
-    if has_rank and segments.keys() >= set(generation.ranks):
-        others = [segments[worker] for worker in generation.ranks if worker != session.worker]
+    exchange = _among_members(session, generation, "member/", "members")
+    merge = functools.partial(_combine_addresses, len(generation.ranks))
+    addresses = json.loads(exchange.combine(json.dumps(own).encode(), merge))
+    endpoints = {(host, port) for host, ports in addresses["ports"].items() for port in ports}
+    fabric.add_peers(list(endpoints.difference(fabric.endpoints)))
+    if addresses["segments"] and session.worker in generation.ranks:
+        others = [path for rank, path in enumerate(addresses["segments"]) if rank != exchange.index]
         barrier = LocalBarrier(generation.number, identity.segment_path, others, identity.open_segment)
         with session.lock:
             session.local_barrier = barrier
+
+
+def _combine_addresses(world_size: int, reports: Sequence[bytes]) -> bytes:
+    """List the members' ports by host, and the ranks' segments if all ranks are on one node."""
+    members = [json.loads(report) for report in reports]
+    ports: dict[str, list[int]] = {}
+    for member in members:
+        for host, port in member["endpoints"]:
+            ports.setdefault(host, []).append(port)
+    ranks = members[:world_size]
+    is_one_node = len({rank["node"] for rank in ranks}) == 1
+    segments = [rank["page"] for rank in ranks] if is_one_node else []
+    return json.dumps({"ports": ports, "segments": segments}).encode()
 
 
 def connect_group(session: Session, group: Any) -> None:
@@ -219,19 +241,12 @@ def attempt(session: Session, work: Callable[..., None], generation: Generation,
 def exchange_votes(
     session: Session, generation: Generation, vote: Vote, *, connect_s: float, in_step: bool
 ) -> bool:
-    """Vote, compute the recovery plan and report it. Returns False if a newer generation has been announced."""
-    store = session.store
-    assert store is not None
+    """Vote, learn the recovery plan and report it. Returns False if a newer generation has been announced."""
     started_s = time.monotonic()
     members = generation.members
-    store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
-    votes, limit_s = [], timeouts.timeout_s(session, "vote")
-    for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
-        other = codec.decode(data)
-        if not isinstance(other, Vote) or other.worker != member:
-            raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
-        votes.append(other)
-    session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
+    exchange = _among_members(session, generation, "vote/", "vote")
+    encoded = exchange.combine(codec.encode(vote), functools.partial(_count_and_encode, members))
+    session.dispatch(VotesCounted(generation=generation.number, tally=_decode_tally(members, encoded)))
     recovery_plan = session.machine.recovery_plan
     if recovery_plan is None or not session.is_current(generation):
         return False
@@ -252,6 +267,31 @@ def exchange_votes(
         )
     )
     return True
+
+
+def _count_and_encode(members: Sequence[int], encoded_votes: Sequence[bytes]) -> bytes:
+    """Count the votes. The result names no worker and has the shards as differences, so that it compresses well."""
+    votes = [codec.decode(data) for data in encoded_votes]
+    for member, vote in zip(members, votes, strict=True):
+        if not isinstance(vote, Vote) or vote.worker != member:
+            raise ProtectionError(f"invalid vote from member {member}: {type(vote).__name__}")
+    tally = count_votes(votes)
+    shards = [tally.shards[member] for member in members]
+    fields = {
+        "plan": codec.as_json(replace(tally.plan, courses={})),
+        "courses": [tally.plan.courses[member] for member in members],
+        "shards": [shard - previous for previous, shard in itertools.pairwise([0, *shards])],
+    }
+    return json.dumps(fields).encode()
+
+
+def _decode_tally(members: Sequence[int], encoded: bytes) -> VoteTally:
+    fields = json.loads(encoded)
+    courses = dict(zip(members, map(Course, fields["courses"]), strict=True))
+    return VoteTally(
+        plan=replace(codec.from_json(fields["plan"]), courses=courses),
+        shards=dict(zip(members, itertools.accumulate(fields["shards"]), strict=True)),
+    )
 
 
 def all_sources_ready(session: Session, plan: Generation, step: int) -> bool:

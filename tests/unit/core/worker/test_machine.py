@@ -34,6 +34,7 @@ from keepstep.core.worker.events import (
     VotesCounted,
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
+from keepstep.core.worker.recovery_plan import count_votes
 from keepstep.errors import InvariantError
 
 FIRST = Generation(number=0, ranks=(0, 1), fresh=True)
@@ -78,7 +79,9 @@ def test_rollback_leaves_the_worker_waiting_for_a_restart() -> None:
     machine = WorkerMachine(2)
     machine.shard = "a"
     machine.step(Interrupted(generation=SECOND))
-    actions = machine.step(VotesCounted(generation=1, votes=(spare_vote(0, 0), vote_of(machine))))
+    actions = machine.step(
+        VotesCounted(generation=1, tally=count_votes((spare_vote(0, 0), vote_of(machine))))
+    )
     assert actions == [LoadCheckpoint(recovery_plan=machine.recovery_plan)]
     assert machine.phase is WorkerPhase.LOAD
 
@@ -172,7 +175,7 @@ def test_survivor_retries_the_step_and_serves_the_spare() -> None:
     machine.step(Interrupted(generation=SECOND))
     machine.step(SafePointReached())
     votes = (vote_of(machine), spare_vote(2, 1))
-    serve, redo = machine.step(VotesCounted(generation=1, votes=votes))
+    serve, redo = machine.step(VotesCounted(generation=1, tally=count_votes(votes)))
     assert isinstance(serve, ServeState) and serve.targets == (2,)
     assert redo == RedoStep()
     assert (machine.phase, machine.step_count) == (WorkerPhase.RUN, 2)
@@ -188,7 +191,7 @@ def test_roll_forward_applies_gradients_before_serving() -> None:
         machine.step(SafePointReached())
         votes.append(vote_of(machine))
     votes.append(spare_vote(2, 2))
-    counted = VotesCounted(generation=1, votes=tuple(votes))
+    counted = VotesCounted(generation=1, tally=count_votes(tuple(votes)))
     assert behind.step(counted) == [ApplyUpdate(roll=True)]
     [serve] = behind.step(BlockEnded())
     assert isinstance(serve, ServeState) and serve.targets == (2,)
@@ -202,7 +205,7 @@ def test_received_state_is_valid_only_after_the_copy_completes() -> None:
         machine.step(Interrupted(generation=SECOND))
     survivor.step(SafePointReached())
     votes = (vote_of(survivor), vote_of(spare))
-    [receive] = spare.step(VotesCounted(generation=1, votes=votes))
+    [receive] = spare.step(VotesCounted(generation=1, tally=count_votes(votes)))
     assert isinstance(receive, ReceiveState) and receive.sources == (0,)
     spare.step(CopyStarted())
     assert not spare.has_state
@@ -216,7 +219,7 @@ def test_failed_copy_leaves_no_state() -> None:
     for machine in (spare, survivor):
         machine.step(Interrupted(generation=SECOND))
     survivor.step(SafePointReached())
-    spare.step(VotesCounted(generation=1, votes=(vote_of(survivor), vote_of(spare))))
+    spare.step(VotesCounted(generation=1, tally=count_votes((vote_of(survivor), vote_of(spare)))))
     spare.step(CopyStarted())
     assert spare.step(CollectiveFailed(reason="source is gone")) == [
         ReportFailure(generation=1, reason="source is gone")
@@ -239,7 +242,7 @@ def test_planned_switch_uses_the_barrier_and_keeps_the_source_as_a_donor() -> No
         machine.step(BarrierPassed(pending=1))
         assert machine.step(BlockEnded()) == [AbortGroups(), Connect(generation=plan)]
         votes.append(vote_of(machine))
-    counted = VotesCounted(generation=1, votes=tuple(votes))
+    counted = VotesCounted(generation=1, tally=count_votes(tuple(votes)))
     [receive] = target.step(counted)
     assert isinstance(receive, ReceiveState) and receive.sources == (0, 1)
     [serve] = source.step(counted)
@@ -273,7 +276,7 @@ def test_target_with_current_adopted_state_copies_nothing() -> None:
     target.step(StateAdopted(step=source.step_count, lineage=source.lineage))
     assert target.step(PlanAnnounced(generation=plan)) == [Connect(generation=plan)]
     votes = [vote_of(machine) for machine in (target, source, peer)]
-    counted = VotesCounted(generation=1, votes=tuple(votes))
+    counted = VotesCounted(generation=1, tally=count_votes(tuple(votes)))
     assert target.step(counted) == peer.step(counted) == [RedoStep()]
     assert source.step(counted) == [] and source.phase is WorkerPhase.DONOR
 

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from keepstep.core.types import Attempt, Course, Lineage, Vote
-from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
+from keepstep.core.worker.recovery_plan import compute_plan, count_votes
 
 
 def lineage(*generations: int) -> Lineage:
@@ -94,10 +94,10 @@ def test_only_same_shard_members_at_the_target_serve() -> None:
         vote(2, (0,), attempt=Attempt(0, 1)),
         vote(9, None, rank=3),
     ]
-    courses = compute_plan(votes).courses
-    assert sources_for(votes, courses, 9) == (0, 2)
-    assert targets_for(votes, courses, 0) == (9,)
-    assert targets_for(votes, courses, 1) == ()
+    tally = count_votes(votes)
+    assert tally.sources_for(9) == (0, 2)
+    assert tally.targets_for(0) == (9,)
+    assert tally.targets_for(1) == ()
 
 
 def test_empty_or_duplicate_votes_are_rejected() -> None:

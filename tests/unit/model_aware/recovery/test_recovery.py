@@ -24,6 +24,7 @@ from keepstep.core.worker.events import (
     WorkerMachineEvent,
 )
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.recovery_plan import count_votes
 from keepstep.errors import UsageError
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.store import StoreAborted
@@ -104,7 +105,7 @@ class ReceivingSession(SupersededSession):
         held = Vote(worker=0, rank=0, shard="s", held_shard="s", step=3, lineage=Lineage("a" * 32, 3))
         empty = Vote(worker=1, rank=1, shard="s", held_shard=None, step=None, lineage=None)
         self.todo.clear()
-        self.dispatch(VotesCounted(generation=OLDER.number, votes=(held, empty)))
+        self.dispatch(VotesCounted(generation=OLDER.number, tally=count_votes((held, empty))))
 
     def dispatch(self, event: WorkerMachineEvent) -> None:
         self.todo += [action for action in self.machine.step(event) if not isinstance(action, AbortGroups)]

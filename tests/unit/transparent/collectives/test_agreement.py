@@ -1,4 +1,4 @@
-"""The size of the reports that every rank reads in a recovery."""
+"""The size of the reports that the ranks send in a recovery."""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import zlib
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
@@ -17,11 +18,13 @@ from keepstep.core.types import Attempt, Generation, Lineage, Vote
 from keepstep.core.worker import events
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
+from keepstep.core.worker.recovery_plan import count_votes
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.mirroring import rank_mirror, sources
 from keepstep.transparent.takeover import recovery
 from keepstep.wire.memory.shared_memory import Phase
+from keepstep.worker.groups.store import OwnPart
 from keepstep.worker.mirror.transport.client import MirrorError
 
 # The worker under test runs rank 1, as worker 1 or as its replacement, worker 4.
@@ -77,15 +80,21 @@ class Store:
         self.peer: dict | None = {}
         self.replaced: list[int] | None = None  # according to an earlier rank
         self.set = self.values.__setitem__
+        self.set_all = self.values.update
         self.check = mock.Mock()
 
     def compare_set(self, key: str, expected: str, desired: str) -> str:
         self.values.clear()
         return desired if self.replaced is None else json.dumps(self.replaced)
 
-    def gather(self, prefix: str, count: int, limit_s: float) -> list[str]:
-        (own,) = (value for key, value in self.values.items() if key.startswith(prefix))
-        return [own, json.dumps(None if self.peer is None else json.loads(own) | self.peer)][:count]
+    def gather(self, prefix: str, count: int, limit_s: float, own: OwnPart) -> list[bytes]:
+        self.values[own.key] = own.value.decode()
+        fields = json.loads(own.value)
+        peer = None if None in (self.peer, fields) else fields | self.peer
+        return [own.value, json.dumps(peer).encode()][:count]
+
+    def set_and_get(self, own: OwnPart, keys: list[str], limit_s: float) -> list[bytes]:
+        return [zlib.compress(b"\n".join(self.gather("", 2, limit_s, own)))]
 
 
 class Session:
@@ -238,7 +247,9 @@ class Rank:
 
     def _exchange_votes(self, session, generation: Generation, vote: Vote, **_) -> bool:
         others = (self.votes[worker] for worker in generation.members if worker != vote.worker)
-        session.dispatch(events.VotesCounted(generation=generation.number, votes=(vote, *others)))
+        session.dispatch(
+            events.VotesCounted(generation=generation.number, tally=count_votes((vote, *others)))
+        )
         return self.after_votes()
 
     def after_votes(self) -> bool:

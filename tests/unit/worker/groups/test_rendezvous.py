@@ -27,8 +27,8 @@ from keepstep.worker.groups.store import AgentStore, StoreAborted
 from tests.support.waiting import wait_until
 from tests.unit.worker.store_server import StoreServer
 
-# One write and one gather for the members, and the same for gloo.
-REQUESTS_PER_RANK = 4
+# One request for the members and one for gloo, each with the rank's own part.
+REQUESTS_PER_RANK = 2
 
 
 @pytest.fixture
@@ -87,7 +87,9 @@ def test_store_requests_per_rank_are_constant(agent: StoreServer) -> None:
     for number, size in enumerate((2, 5, 12)):
         before, ranks = agent.requests, Ranks(agent, size, number)
         ranks.each(ranks.connect)
-        assert agent.requests - before == REQUESTS_PER_RANK * size
+        assert agent.requests - before == REQUESTS_PER_RANK * size + 1  # rank 0 publishes the addresses
+        others = {endpoint for session in ranks.sessions[:-1] for endpoint in session.fabric.endpoints}
+        assert ranks.sessions[-1].fabric._peers == others
         sums = [torch.full((1,), float(rank)) for rank in range(size)]
         ranks.each(lambda rank, ranks=ranks, sums=sums: ranks.groups[rank].allreduce([sums[rank]]).wait())
         assert {float(total) for total in sums} == {size * (size - 1) / 2}
