@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+import json
 from pathlib import Path
 
+from keepstep.core.faults import marker_name
 from keepstep.transparent.collectives.operations.log import SHARD_LIMIT_VARIABLE
 from tests.stacks.checks import SCRIPTS as STACK_SCRIPTS
-from tests.transparent.harness import JobDescription, Kill, restarts
+from tests.transparent.harness import JobDescription, Kill, restarts, run_baseline, run_protected
+from tests.transparent.harness.checks import assert_continues
 
 TRIMMED = {SHARD_LIMIT_VARIABLE: "0"}
 
@@ -38,3 +42,17 @@ def test_survivor_whose_mirror_is_lost_leaves_the_commit_barrier(tmp_path: Path)
     job = JobDescription("straggler.py", ["fsdp", "9", "cpu"], nodes=2, environment=TRIMMED)
     outcome = restarts.check_early_restarts(tmp_path, job, [Kill(6, at="reduced", node=True)])
     assert restarts.restarted_ranks(outcome) == [[0]]
+
+
+def test_rank_that_combines_the_votes_may_die_or_hang(tmp_path: Path) -> None:
+    job = JobDescription(
+        "straggler.py", ["fsdp", "14", "cpu"], options=("--max-restarts", "20"), timeout_s=400
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    faults = ["rank=1,step=6,at=backward", "rank=0,step=6,at=vote"]
+    faults += ["rank=1,step=11,at=backward", "rank=0,step=11,at=vote,kind=stop"]
+    job = dataclasses.replace(job, environment={"KEEPSTEP_FAULTS": json.dumps(faults)})
+    outcome = run_protected(tmp_path / "protected", job, [])
+    assert_continues(baseline, outcome)
+    assert all((outcome.run_dir / marker_name(number)).exists() for number in range(len(faults)))
+    assert [incident["steps_lost"] for incident in outcome.incidents] == [0, 0], outcome.describe()

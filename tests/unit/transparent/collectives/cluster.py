@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.collectives import Collectives, channels
 from keepstep.transparent.collectives.groups import LoggedGroup
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.status import GroupStatus
@@ -106,12 +106,15 @@ class Cluster:
             rank.collectives.groups.load_state(self._states[number])
             rank.collectives.issuer.go_live()
         generation = self._connect()
-        plan, *others = self.each(
+        plans = self.each(
             lambda one: one.collectives.reconnector.agree(generation, 1, keeps=one.rank not in lost)
         )
-        assert all(other == plan for other in others)
-        for rank in () if plan.restart else self.ranks:
-            rank.collectives.reconnector.start_replay(plan)
+        plan = ReplayPlan(dict(item for own in plans for item in own.channels.items()), plans[0].restart)
+        for rank, own in zip(self.ranks, plans, strict=True):
+            names = [name for name in plan.channels if rank.rank in channels.members(name)]
+            assert own == ReplayPlan({name: plan.channels[name] for name in names}, plan.restart)
+            if not plan.restart:
+                rank.collectives.reconnector.start_replay(own)
         return plan
 
     def _create_world(self, rank: Rank) -> None:
