@@ -7,7 +7,8 @@ An entry's *body* is its bytes, unframed, followed by one frame with their check
 verify checksums, so they cover both directions and the time in the agent's memory.
 
 A writer on the agent's own node sends only that frame. It writes the bytes into extents of the agent's memory
-(`keepstep.wire.memory.mirror_memory`), which an additional `MirrorReply` grants first.
+(`keepstep.wire.memory.mirror_memory`), which an additional `MirrorReply` grants first. Likewise, a reader there
+may ask for an entry's extents in place of its bytes.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from keepstep.core.message import message
 MAX_KEY_CHARS = 256
 MAX_META_BYTES = 1 << 20
 MAX_ENTRIES = 65_536  # per rank
+MAX_MAPPED_ENTRIES = 16  # per reader
 
 
 @message("MirrorListening")
@@ -79,7 +81,7 @@ class MirrorOpen:
     Attributes:
         generation: A generation in which the caller runs the rank. It fences all earlier writers. None only reads.
         reserve_bytes: The memory that a writer expects to need.
-        pid: The writer's process, within `pid_scope`.
+        pid: The writer's process, within `pid_scope`. A reader gives only the scope.
     """
 
     rank: int
@@ -109,9 +111,22 @@ class MirrorPut:
 
 @message("MirrorGet")
 class MirrorGet:
-    """Request the body of a listed entry. It follows the reply."""
+    """Request the body of a listed entry. It follows the reply.
+
+    Attributes:
+        shared: The reader maps the reply's extents, so only the checksums follow. The agent keeps that memory
+            unchanged until `MirrorRelease` or the end of the connection.
+    """
 
     key: str
+    serial: int
+    shared: bool = False
+
+
+@message("MirrorRelease")
+class MirrorRelease:
+    """End a shared `MirrorGet`. The reply confirms that the agent has kept the entry until now."""
+
     serial: int
 
 
@@ -124,8 +139,8 @@ class MirrorReply:
         entries: The number of `MirrorEntry` messages that follow.
         held_bytes: The memory that the mirror occupies, and `peak_bytes` the most that it has occupied.
         writer: A new writer's number, and `rails` the addresses at which more connections can join it.
-        file: The mirror's memory, for a new writer on the same node. Otherwise that gets an `unshared_reason`.
-        extents: Where to write the bytes of a shared entry.
+        file: The mirror's memory, for a reader or new writer on the same node, or else an `unshared_reason`.
+        extents: Where to write or read the bytes of a shared entry.
     """
 
     error: str = ""

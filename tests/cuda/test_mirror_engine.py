@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ from torch import nn
 from keepstep.wire.memory.mirror_memory import WINDOW_BYTES
 from keepstep.worker.mirror.transport import bodies, mapping, uplink
 from keepstep.worker.mirror.transport.client import MirrorError
+from keepstep.worker.mirror.transport.reader import EntryPipeline, read_tensor
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.pinned import DeviceReader
@@ -89,7 +91,9 @@ def train_large_shard(own: str, budget_bytes: int) -> dict[str, float]:
             "host checksum": sum(len(call.args[0]) for call in checksum.call_args_list),
             "host copy": sum(call.args[2] for call in memmove.call_args_list),
         }
-        assert rank.rebuilt_states() == {step: rank.history[step] for step in (2, 3)}
+        with socket_traffic() as read_sizes:
+            assert rank.rebuilt_states() == {step: rank.history[step] for step in (2, 3)}
+        assert (max(read_sizes) < bodies.LARGE_BYTES) == (own == "a")
         value = max(nodes.stores["a"]._mirrors[0].values.values(), key=lambda value: value.entry.size_bytes)
         max(value.views(), key=len)[5000] ^= 1
         with rank.reader() as reader, pytest.raises(MirrorError, match="is corrupt"):
@@ -122,3 +126,25 @@ def take_each_path() -> None:
 
 def test_large_entries_take_the_shortest_path(stub: Lane) -> None:
     stub.spawn(take_each_path)
+
+
+def read_into_gpu() -> None:
+    data = torch.randint(256, (3 << 20,), dtype=torch.uint8)
+    for own in ("a", "b"):
+        with (
+            mirror_nodes("a", own=own) as nodes,
+            contextlib.closing(nodes.client().writer("a", 0, 0, 0)) as writer,
+            mock.patch.object(
+                EntryPipeline, "_buffer", autospec=True, side_effect=EntryPipeline._buffer
+            ) as buffer,
+        ):
+            assert writer.wait(writer.put("key", [memory_of(data)], step=1), 60)
+            target = torch.zeros_like(data, device="cuda")
+            with contextlib.closing(nodes.client().lookup(0, None)[0]) as reader:
+                read_tensor(reader, "key", target)
+        assert torch.equal(target.cpu(), data)
+        assert buffer.called == (own == "b")
+
+
+def test_local_entry_reaches_the_gpu_without_a_host_buffer(lane: Lane) -> None:
+    lane.spawn(read_into_gpu)

@@ -47,6 +47,19 @@ class WideNet(nn.Module):
         return (self.first(inputs) @ self.transposed).square().sum()
 
 
+class Optimistic(torch.optim.Optimizer):
+    """Keeps the previous gradient without copying it."""
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if (gradient := parameter.grad) is not None:
+                state = self.state[parameter]
+                state["momentum"] = state.get("momentum", 0) / 2 + 2 * gradient - state.get("previous", 0)
+                state["previous"] = gradient
+                parameter.sub_(state["momentum"], alpha=1e-4)
+
+
 def adamw(model):
     return [torch.optim.AdamW(model.parameters(), lr=0.01)]
 

@@ -13,19 +13,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
-from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError
+from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError, Value
 from keepstep.errors import WireError
 from keepstep.wire import codec
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.messages import PeerHello
 from keepstep.wire.mirrors import (
     MAX_KEY_CHARS,
+    MAX_MAPPED_ENTRIES,
     MAX_META_BYTES,
     MirrorEntry,
     MirrorGet,
     MirrorJoin,
     MirrorOpen,
     MirrorPut,
+    MirrorRelease,
     MirrorReply,
 )
 from keepstep.wire.transport.bulk import BulkConnection
@@ -129,6 +131,8 @@ class _Session:
         self._worker = worker
         self._rails = rails
         self._is_local = is_local
+        self._may_map = False
+        self._mapped: list[Value] = []  # pinned for the reader
 
     def run(self, world_size: int) -> None:
         request = codec.decode(self._connection.receive_frame())
@@ -147,6 +151,8 @@ class _Session:
             try:
                 self._serve(handle, request)
             finally:
+                while self._mapped:
+                    self._store.release(handle, self._mapped.pop())
                 self._store.close(handle)
         except RejectedError as error:
             self._connection.send_message(MirrorReply(error=str(error), refused=error.refused))
@@ -157,7 +163,8 @@ class _Session:
             self._store.discard(handle, self._worker)
             connection.send_message(MirrorReply())
             return
-        reply = self._begin_writing(handle, request) if request.mode == "write" else MirrorReply()
+        begin = self._begin_writing if request.mode == "write" else self._begin_reading
+        reply = begin(handle, request)
         entries, handle.entries = handle.entries, []
         mirror = handle.mirror
         connection.send_message(
@@ -166,6 +173,15 @@ class _Session:
         for entry in entries:
             connection.send_message(entry)
         self._answer_requests(handle)
+
+    def _begin_reading(self, handle: MirrorHandle, request: MirrorOpen) -> MirrorReply:
+        file = handle.mirror.arena.file
+        if file is None or not self._is_local:
+            return MirrorReply()
+        if request.pid_scope != pid_scope():  # the agent's PID would name another process there
+            return MirrorReply(unshared_reason="the reader cannot see the agent's process")
+        self._may_map = True
+        return MirrorReply(file=file)
 
     def _begin_writing(self, handle: MirrorHandle, request: MirrorOpen) -> MirrorReply:
         self._store.begin_writing(handle, self._worker, request.reserve_bytes)
@@ -191,6 +207,10 @@ class _Session:
                 case MirrorPut():
                     self._store.commit(handle, None, message.drop, message.ticket)
                     self._reply(handle)
+                case MirrorGet(shared=True):
+                    self._share(handle, message)
+                case MirrorRelease():
+                    self._release(handle, message)
                 case MirrorGet():
                     self._get(handle, message)
                 case _:
@@ -240,6 +260,24 @@ class _Session:
             self._connection.send_frame(value.checksums)
         finally:
             self._store.release(handle, value)
+
+    def _share(self, handle: MirrorHandle, request: MirrorGet) -> None:
+        if not self._may_map:
+            raise RejectedError("the mirror's memory is not shared with this reader")
+        if len(self._mapped) >= MAX_MAPPED_ENTRIES:
+            raise RejectedError(f"the reader already maps {MAX_MAPPED_ENTRIES} entries")
+        value = self._store.pin(handle, request.key, request.serial)
+        self._mapped.append(value)
+        self._connection.send_message(MirrorReply(extents=tuple(value.extents)))
+        self._connection.send_frame(value.checksums)
+
+    def _release(self, handle: MirrorHandle, request: MirrorRelease) -> None:
+        value = next((value for value in self._mapped if value.entry.serial == request.serial), None)
+        if value is None:
+            raise RejectedError(f"the reader maps no entry with the serial {request.serial}")
+        self._mapped.remove(value)
+        self._store.release(handle, value)
+        self._reply(handle)
 
     def _reply(self, handle: MirrorHandle) -> None:
         mirror = handle.mirror

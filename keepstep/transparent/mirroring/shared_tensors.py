@@ -20,9 +20,9 @@ from keepstep.transparent.tensors.restoring.download import Connection
 from keepstep.transparent.tensors.serving.served_state import HELD
 from keepstep.transparent.tensors.serving.source import state_key
 from keepstep.worker.mirror.transport.client import Entry, MirrorError, MirrorReader
+from keepstep.worker.mirror.transport.reader import read_tensor
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
-from keepstep.worker.tensors.buffers import memory_of
 
 PREFIX = "shared/"  # of their entries in a mirror's store
 
@@ -31,10 +31,7 @@ def read_stored(reader: MirrorReader, fingerprint: str, into: Tensor) -> bool:
     """Fill `into` if the reader has the tensor, and return whether it does. Raises MirrorError."""
     if PREFIX + fingerprint not in reader.entries:
         return False
-    host = into if into.is_cpu else torch.empty_like(into, device="cpu")
-    reader.read(PREFIX + fingerprint, memory_of(host))
-    if host is not into:
-        into.copy_(host)
+    read_tensor(reader, PREFIX + fingerprint, into)
     return True
 
 

@@ -9,7 +9,6 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -23,6 +22,7 @@ from keepstep.transparent.tensors.serving.served_state import HELD, ServedTensor
 from keepstep.worker.mirror.fingerprints import digest_of
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader, MirrorWriter
+from keepstep.worker.mirror.transport.reader import read_tensor
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
@@ -159,10 +159,7 @@ class Stash:
                 continue
             if data.numel() != spec.bytes:
                 raise RestoreError(f"{spec.name} has {data.numel()} bytes here, but had {spec.bytes}")
-            host = data if data.is_cpu else torch.empty_like(data, device="cpu")
-            self._reader.read(f"{_PREFIX}{index}", host_memory(host.data_ptr(), spec.bytes))
-            if host is not data:
-                data.copy_(host)
+            read_tensor(self._reader, f"{_PREFIX}{index}", data)
             self.read_bytes += spec.bytes
         return self.read_bytes
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.transport.entries import TensorPart
+from keepstep.worker.mirror.transport.reader import EntryPipeline
 from keepstep.worker.mirror.transport.uplink import Uplink
 
 _PIECE_BYTES = 64 << 20
@@ -56,12 +56,17 @@ def has_attachment(reader: MirrorReader, name: str) -> bool:
 
 def read_attachment(reader: MirrorReader, name: str, into: Tensor) -> None:
     """Fill a flat uint8 tensor with an attachment of its size. Raises MirrorError."""
-    for key, piece in _pieces(name, into):
-        data = reader.read(key)
+    pieces = dict(_pieces(name, into))
+    unfilled = iter(pieces.items())
+
+    def fill(entry: Tensor) -> None:
+        key, piece = next(unfilled)
         try:
-            (part,) = entries.parse(torch.frombuffer(data, dtype=torch.uint8), data)
+            (part,) = entries.parse(entry)
             piece.copy_(part.values)
         except (ValueError, RuntimeError) as error:
             raise MirrorError(
                 f"the entry {key} of the mirror on {reader.node} is malformed", corrupt=True
             ) from error
+
+    EntryPipeline(reader).read_each(list(pieces), fill)

@@ -16,13 +16,12 @@ from keepstep.errors import KeepstepError
 from keepstep.worker.mirror import fingerprints
 from keepstep.worker.mirror.fingerprints import Fingerprints, fingerprints_of
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
-from keepstep.worker.mirror.replay import apply_update
+from keepstep.worker.mirror.replay import apply_update, is_elementwise
 from keepstep.worker.mirror.shard import structure
 from keepstep.worker.mirror.shard.shard import Codec, Shard, ShardContents, local
 from keepstep.worker.mirror.transport import entries
 from keepstep.worker.mirror.transport.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.transport.entries import TensorPart
-from keepstep.worker.tensors.buffers import memory_of
+from keepstep.worker.mirror.transport.reader import EntryPipeline
 
 
 class RebuildError(KeepstepError):
@@ -153,9 +152,8 @@ class _Replay:
         self._bases = sorted(rebuild_plan.bases.values(), reverse=True)
         self._read_bytes = 0
         self._gradient_buffers: dict[str, Tensor] = {}
-        size_bytes = max(reader.entries[key].size_bytes for key in rebuild_plan.keys())  # noqa: SIM118
         pinned = any(tensor.is_cuda for tensor in self._contents.tensors.values())
-        self._buffer = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+        self._pipeline = EntryPipeline(reader, pinned=pinned)
 
     def run(self, findings: Findings, *, before_update: bool) -> Rebuilt:
         rebuild_plan, contents = self._rebuild_plan, self._contents
@@ -208,9 +206,15 @@ class _Replay:
         description, expected, extra = self._value(state_key)
         described = structure.expand(description)
         structure.conform(self._contents, described)
+        keys = []
         while self._bases and self._bases[-1][0] <= step:
-            for part in self._parts(self._bases.pop()[1]):
+            keys.append(self._bases.pop()[1])
+
+        def load(entry: Tensor) -> None:
+            for part in entries.parse(entry):
                 _write(self._contents.at(part.address), part.start, part.values)
+
+        self._read_each(keys, load)
         return described, expected, extra
 
     def _apply(self, update: LoggedUpdate) -> list[str]:
@@ -223,23 +227,39 @@ class _Replay:
         for owner, settings in steps:
             own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}
             apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
+        # New pages on the host cost more than the copy into them. But an unknown optimizer may keep a gradient.
+        if all(map(is_elementwise, self._shard.optimizers.values())):
+            self._gradient_buffers |= {name: values for name, values in gradients.items() if values.is_cpu}
         return [owner for owner, _ in steps]
 
     def _gradients(self, update: LoggedUpdate) -> dict[str, Tensor]:
+        """Return an update's gradients. The elements of a group whose base is newer are zeros."""
         gradients: dict[str, Tensor] = {}
-        for key, factor in update.gradients.values():
-            for part in self._parts(key):
+        filled: dict[str, int] = {}  # the number of leading elements that are set
+        logged = [update.gradients[group] for group in sorted(update.gradients)]
+        factors = (factor for _, factor in logged)
+
+        def load(entry: Tensor) -> None:
+            factor = next(factors)
+            for part in entries.parse(entry):
                 name = part.address[0]
                 if name not in gradients:
-                    gradients[name] = self._zero_gradient(name, part.values.dtype)
+                    gradients[name] = self._empty_gradient(name, part.values.dtype)
+                    filled[name] = 0
+                _clear(gradients[name], filled[name], part.start)
                 _write(gradients[name], part.start, part.values, factor)
+                filled[name] = max(filled[name], part.start + part.values.numel())
+
+        self._read_each([key for key, _ in logged], load)
+        for name, gradient in gradients.items():
+            _clear(gradient, filled[name], gradient.numel())
         return gradients
 
-    def _zero_gradient(self, name: str, dtype: torch.dtype) -> Tensor:
+    def _empty_gradient(self, name: str, dtype: torch.dtype) -> Tensor:
         buffer = self._gradient_buffers.get(name)
         if buffer is not None and buffer.dtype == dtype:
-            return buffer.zero_()
-        return torch.zeros_like(self._contents.tensors[name], dtype=dtype)
+            return buffer
+        return torch.empty_like(self._contents.tensors[name], dtype=dtype)
 
     def _set_gradients(self, gradients: dict[str, Tensor]) -> None:
         for name in self._shard.names.values():
@@ -249,17 +269,14 @@ class _Replay:
             else:
                 parameter.grad = gradient
 
-    def _read(self, key: str) -> memoryview:
-        data = self._reader.read(key, memory_of(self._buffer))
-        self._read_bytes += len(data)
-        return data
-
     def _value(self, key: str) -> Any:
-        return self._codec.decode(bytes(self._read(key)))
+        data = self._reader.read(key)
+        self._read_bytes += len(data)
+        return self._codec.decode(bytes(data))
 
-    def _parts(self, key: str) -> list[TensorPart]:
-        data = self._read(key)
-        return list(entries.parse(self._buffer[: len(data)], data))
+    def _read_each(self, keys: list[str], load: Callable[[Tensor], None]) -> None:
+        self._pipeline.read_each(keys, load)
+        self._read_bytes += sum(self._reader.entries[key].size_bytes for key in keys)
 
 
 def _reusable_gradients(shard: Shard, contents: ShardContents) -> dict[str, Tensor]:
@@ -287,6 +304,11 @@ def _write(tensor: Tensor, start: int, values: Tensor, factor: float = 1.0) -> N
         written.mul_(factor)
     if not tensor.is_contiguous():
         tensor.copy_(elements.view(tensor.shape))
+
+
+def _clear(tensor: Tensor, start: int, stop: int) -> None:
+    if start < stop:
+        _write(tensor, start, tensor.new_zeros(1).expand(stop - start))
 
 
 def _first_difference(contents: ShardContents, expected: Fingerprints, codec: Codec) -> str | None:

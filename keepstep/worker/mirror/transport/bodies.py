@@ -1,4 +1,4 @@
-"""Writes and receives the body of a mirror entry, with end-to-end checksums (`keepstep.wire.mirrors`).
+"""Writes and verifies the body of a mirror entry, with end-to-end checksums (`keepstep.wire.mirrors`).
 
 Host memory is checksummed in pieces, each just before it is written, while it is in the CPU's cache. Large buffers
 are written without another copy, and small ones are first gathered into one piece. A GPU sums a large entry
@@ -137,8 +137,7 @@ class BodyWriter:
         if self._mapping is None:
             self._connection.send(piece)
         for view in views:
-            target, source = addresses([view, piece])
-            ctypes.memmove(target, source, len(view))  # unlike an assignment, this releases the GIL
+            copy_bytes(view, piece)
             piece = piece[len(view) :]
 
     def _advance(self, size_bytes: int) -> list[memoryview]:
@@ -158,18 +157,23 @@ class BodyWriter:
         return views
 
 
-def receive_body(connection: BulkConnection, into: memoryview) -> bool:
-    """Fill `into` with a body. Return whether it matches its checksums."""
-    connection.receive_into(into)
-    table, start = connection.receive_frame(), 0
+def copy_bytes(target: memoryview, source: memoryview) -> None:
+    """Fill `target` from the start of `source`. Unlike an assignment, this releases the GIL."""
+    target_address, source_address = addresses([target, source])
+    ctypes.memmove(target_address, source_address, len(target))
+
+
+def is_intact(data: memoryview, table: bytes) -> bool:
+    """Return whether a body's bytes match its frame of checksums."""
+    start = 0
     if len(table) % _PIECE.size:
         return False
     for length, expected, is_summed in _PIECE.iter_unpack(table):
-        piece = into[start : start + length]
+        piece = data[start : start + length]
         if len(piece) < length or (_crc_of_columns(piece) if is_summed else checksum(piece)) != expected:
             return False
         start += length
-    return start == len(into)
+    return start == len(data)
 
 
 def _crc_of_columns(piece: memoryview) -> int | None:

@@ -9,26 +9,25 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
-import mmap
 import os
 import socket
 import threading
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from keepstep.errors import KeepstepError
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.memory.mirror_memory import RequestFile
 from keepstep.wire.mirrors import (
     MirrorEntry,
-    MirrorGet,
     MirrorJoin,
     MirrorOpen,
     MirrorReply,
 )
 from keepstep.wire.transport.bulk import BulkConnection
 from keepstep.wire.transport.dial import SocketCallback
-from keepstep.worker.mirror.transport.bodies import GATHER_BYTES, description_checksum, receive_body
+from keepstep.worker.mirror.transport.bodies import description_checksum
+from keepstep.worker.mirror.transport.reader import FAILURES
+from keepstep.worker.mirror.transport.reader import MirrorReader as MirrorReader
 from keepstep.worker.mirror.transport.writer import MirrorError as MirrorError
 from keepstep.worker.mirror.transport.writer import MirrorWriter as MirrorWriter
 from keepstep.worker.mirror.transport.writer import receive_reply
@@ -38,7 +37,6 @@ Entry: TypeAlias = MirrorEntry
 STALL_TIMEOUT_S = 10.0  # without progress
 MAX_NEAR_READERS = 8
 _NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
-_FAILURES = (OSError, ValueError, KeepstepError)
 
 
 class MirrorClient:
@@ -103,7 +101,7 @@ class MirrorClient:
         """
         try:
             nodes = json.loads(self._locate(rank, replicas) or b"[]")
-        except _FAILURES as error:
+        except FAILURES as error:
             self.warn(f"cannot look up the mirrors of rank {rank}: {error}")
             return []
         if near:  # the following nodes come next, so that not all ranks read from the same one
@@ -112,13 +110,14 @@ class MirrorClient:
 
     def readers(self, nodes: Sequence[str], rank: int, generation: int | None) -> list[MirrorReader]:
         """Like `lookup`, on the given nodes. A node without a mirror yields a reader without entries."""
-        request = MirrorOpen(rank=rank, mode="read", generation=generation)
+        request = MirrorOpen(rank=rank, mode="read", generation=generation, pid_scope=pid_scope() or None)
         readers = []
         for node in nodes:
             connection = BulkConnection()
             try:
-                readers.append(MirrorReader(node, connection, self._open(node, request, connection)[1]))
-            except _FAILURES as error:
+                opened, entries = self._open(node, request, connection)
+                readers.append(MirrorReader(node, connection, opened, entries, self.warn, self._request_file))
+            except FAILURES as error:
                 connection.close()
                 self.warn(f"cannot open the mirror of rank {rank} on {node}: {error}")
         return readers
@@ -129,7 +128,7 @@ class MirrorClient:
         with contextlib.closing(BulkConnection()) as connection:
             try:
                 self._open(node, request, connection)
-            except _FAILURES as error:
+            except FAILURES as error:
                 return isinstance(error, TimeoutError) or getattr(error, "errno", None) in _NO_ROUTE
         return False
 
@@ -141,7 +140,7 @@ class MirrorClient:
             return
 
         def work() -> None:
-            with contextlib.closing(BulkConnection()) as connection, contextlib.suppress(*_FAILURES):
+            with contextlib.closing(BulkConnection()) as connection, contextlib.suppress(*FAILURES):
                 self._open(node, request, connection)
 
         thread = threading.Thread(target=work, name="keepstep-mirror-discard", daemon=True)
@@ -167,46 +166,3 @@ class MirrorClient:
         reply = receive_reply(connection)
         entries = [connection.receive_message(MirrorEntry) for _ in range(reply.entries)]
         return reply, {one.key: one for one in entries if one.checksum == description_checksum(one)}
-
-
-class MirrorReader:
-    """Downloads the entries of one mirror. `entries` lists them as of the lookup, oldest first."""
-
-    def __init__(self, node: str, connection: BulkConnection, entries: dict[str, Entry]) -> None:
-        self.node = node
-        self.entries = entries
-        self._connection = connection
-        self._reading = threading.Lock()
-
-    def read(self, key: str, into: memoryview | None = None) -> memoryview:
-        """Return an entry's verified bytes, in a new buffer or at the start of `into`. Raises MirrorError."""
-        entry = self.entries.get(key)
-        if entry is None:
-            raise MirrorError(f"the mirror on {self.node} has no entry {key}")
-        data = _buffer(entry.size_bytes) if into is None else into.cast("B")[: entry.size_bytes]
-        if len(data) < entry.size_bytes:
-            raise MirrorError(f"the entry {key} has {entry.size_bytes} bytes, but its buffer has {len(data)}")
-        with self._reading:
-            try:
-                self._connection.send_message(MirrorGet(key=key, serial=entry.serial))
-                receive_reply(self._connection)
-                intact = receive_body(self._connection, data)
-            except _FAILURES as error:
-                self._connection.close()
-                raise MirrorError(f"cannot read the mirror on {self.node}: {error}") from error
-        if not intact:
-            raise MirrorError(f"the entry {key} of the mirror on {self.node} is corrupt", corrupt=True)
-        return data
-
-    def close(self) -> None:
-        """Close the connection, and abort a running `read`. Thread-safe."""
-        self._connection.abort()
-        with self._reading:
-            self._connection.close()
-
-
-def _buffer(size_bytes: int) -> memoryview:
-    """Return writable memory. Unlike a bytearray, a large one is not filled with zeros first."""
-    if size_bytes < GATHER_BYTES:
-        return memoryview(bytearray(size_bytes))
-    return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))

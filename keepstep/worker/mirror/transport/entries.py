@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard.shard import Address
+from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named
 
@@ -86,16 +87,13 @@ def payload_pieces(parts: Sequence[TensorPart]) -> list[Tensor]:
     return pieces
 
 
-def parse(entry: Tensor, head: memoryview) -> Iterator[TensorPart]:
-    """Yield the parts of an entry, as views of it.
-
-    Args:
-        entry: The entry's bytes on the host.
-        head: The same memory, as a buffer.
+def parse(entry: Tensor) -> Iterator[TensorPart]:
+    """Yield the parts of an entry, as views of its bytes on the host.
 
     Raises:
         ValueError: If the entry is malformed.
     """
+    head = memory_of(entry)
     offset = _LENGTH.size + _LENGTH.unpack_from(head)[0]
     rows = json.loads(bytes(head[_LENGTH.size : offset]))
     for name, owner, key, start, elements, dtype_name in rows:

@@ -123,9 +123,10 @@ def deny(*_):
 def test_local_writer_says_why_it_uses_tcp(monkeypatch, target, replacement, reason):
     monkeypatch.setattr(target, replacement)
     with mirror_nodes("a", own="a") as nodes, writing(nodes) as writer:
-        assert put(writer, "key", filled(7)) and content(nodes) == {"a": {"key": filled(7)}}
+        assert put(writer, "key", filled(7))
         (warning,) = nodes.warnings
         assert "uses TCP" in warning and reason in warning
+        assert content(nodes) == {"a": {"key": filled(7)}}
 
 
 @pytest.mark.parametrize("places", [("a", "b"), ("b", "a")])
