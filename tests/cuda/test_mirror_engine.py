@@ -18,7 +18,7 @@ from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.pinned import DeviceReader
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
-from tests.support.mirrored_rank import Net, Rank, WideNet
+from tests.support.mirrored_rank import Net, Optimistic, Rank, WideNet, state_of
 from tests.support.mirrors import mirror_nodes, socket_traffic
 
 
@@ -35,6 +35,22 @@ def rebuild_every_step() -> None:
 
 def test_rebuilds_equal_the_live_state(lane: Lane) -> None:
     lane.spawn(rebuild_every_step)
+
+
+def rebuild_into_lent_gradients() -> None:
+    factories = (lambda model: [Optimistic(model.parameters(), {})], lambda: Net().cuda())
+    with mirror_nodes("a") as nodes, Rank(nodes, *factories, resumes_script=True).start() as rank:
+        rank.check_rebuilds = False
+        for step in range(8):
+            assert rank.train(1).mirror.flush()
+            successor = rank.successor()
+            successor.backward()
+            successor.restore(rank.lineage, before_update=True)
+            assert state_of(successor.shard()) == rank.history[step], f"step {step}"
+
+
+def test_rebuild_does_not_overwrite_a_gradient_that_the_optimizer_keeps(lane: Lane) -> None:
+    lane.spawn(rebuild_into_lent_gradients)
 
 
 def waits_in_a_step(layers: int) -> int:

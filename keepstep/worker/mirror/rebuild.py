@@ -230,7 +230,19 @@ class _Replay:
         # New pages on the host cost more than the copy into them. But an unknown optimizer may keep a gradient.
         if all(map(is_elementwise, self._shard.optimizers.values())):
             self._gradient_buffers |= {name: values for name, values in gradients.items() if values.is_cpu}
+        else:
+            self._copy_kept_gradients()
         return [owner for owner, _ in steps]
+
+    def _copy_kept_gradients(self) -> None:
+        """Move optimizer state out of the memory that the next gradients will overwrite."""
+        for name, buffer in self._gradient_buffers.items():
+            address = buffer.untyped_storage().data_ptr()
+            for state in self._contents.states[name].values():
+                for key, value in state.items():
+                    is_dense = isinstance(value, Tensor) and value.layout is torch.strided
+                    if is_dense and value.untyped_storage().data_ptr() == address:
+                        state[key] = value.clone()
 
     def _gradients(self, update: LoggedUpdate) -> dict[str, Tensor]:
         """Return an update's gradients. The elements of a group whose base is newer are zeros."""
