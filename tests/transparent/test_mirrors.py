@@ -46,7 +46,7 @@ def assert_mirrors_share_memory(outcome: Outcome) -> None:
     """Replacements too must be able to open the agent's files."""
     logs = [path.read_text() for path in outcome.run_dir.glob("logs/worker-*.stderr")]
     assert len(logs) > outcome.job.ranks
-    assert not [line for log in logs for line in log.splitlines() if "uses TCP" in line]
+    assert not [line for log in logs for line in log.splitlines() if "slower than shared memory" in line]
 
 
 def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsdp_baseline: Outcome) -> None:
@@ -65,6 +65,15 @@ def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsd
     assert all(incident["bit_exact"] for incident in outcome.incidents), outcome.describe()
     assert "rebuilt from the rank's mirror" in (outcome.run_dir / "logs" / "drill.log").read_text()
     assert not failed_checks(outcome)
+    assert_mirrors_share_memory(outcome)
+
+
+def test_large_entries_are_rebuilt_from_the_agents_memory(tmp_path: Path) -> None:
+    environment = {"HIDDEN": "40001", SHARD_LIMIT_VARIABLE: "0"}  # each base and gradient has over 1 MiB
+    job = JobDescription("unreplicated.py", ["fsdp", "10"], options=MIRROR, environment=environment)
+    outcome = run_protected(tmp_path / "protected", job, [Kill(8, ranks=(1,), at="reduced")])
+    assert_equivalent(run_baseline(tmp_path / "baseline", job), outcome)
+    assert rebuilt_ranks(outcome) == [[0, 1]]
     assert_mirrors_share_memory(outcome)
 
 
