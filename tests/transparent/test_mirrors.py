@@ -112,7 +112,9 @@ def test_shards_with_large_entries_are_rebuilt(tmp_path: Path, nodes: int) -> No
     )
     outcome = check(tmp_path, job, [Kill(4, ranks=(0,), at="updated")])
     assert 0 in rebuilt_ranks(outcome)[0]
-    assert not any("uses TCP" in log.read_text() for log in outcome.folder.rglob("worker-*.stderr"))
+    assert not any(
+        "TCP, which is slower" in log.read_text() for log in outcome.folder.rglob("worker-*.stderr")
+    )
 
 
 def restarted_before_the_vote(outcome: Outcome, worker: int) -> bool:
