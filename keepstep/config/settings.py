@@ -349,7 +349,7 @@ SETTINGS = (
         unset="only crash loops are limited",
         description="Maximum number of workers started because no spare was available. It also lets "
         "all ranks of an unmodified script restart after a failure that cannot be recovered, from step 0 if "
-        "there is no checkpoint.",
+        "there is no checkpoint. Without it, an unprotected script restarts only if it loads its own newest one.",
         torchrun=True,
         failover=True,
     ),

@@ -14,7 +14,7 @@ from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import KeepPerRank
 from keepstep.core.message import message
 from keepstep.core.timeouts import Workload
-from keepstep.core.types import Generation, Lineage
+from keepstep.core.types import Generation, Lineage, ScriptSaves
 
 
 @message("Persist")
@@ -37,6 +37,8 @@ class StartWorker:
             its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
             "unprotected" also makes `keepstep.init()` act as under torchrun.
         world_size: The current size of a job with a range of nodes; 0: that of its `JobSpec`.
+        finds_saves: If it becomes rank 0, it sends `ScriptSaveFound`.
+        must_load: The script must load the newest of these checkpoints; see `RestartChecked`.
     """
 
     worker: int
@@ -48,6 +50,8 @@ class StartWorker:
     restart_count: int = 0
     bootstrap: Literal["", "rank", "restart", "spare", "unprotected"] = ""
     world_size: int = 0
+    finds_saves: bool = False
+    must_load: ScriptSaves | None = None
 
 
 @message("SweepMirrors")

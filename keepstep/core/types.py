@@ -185,3 +185,11 @@ class Exclusion:
     manual: bool = False
     seen_down: bool = False
     repaired: bool = False
+
+
+@message("ScriptSaves")
+class ScriptSaves:
+    """The checkpoints that a script has saved by itself: those in `folder` that are newer than the Unix time `since_ns`."""
+
+    folder: str
+    since_ns: int

@@ -168,7 +168,8 @@ def stats_of_rows(
 def _numbered_across_resizes(rows: np.ndarray, incidents: Sequence[Mapping[str, Any]]) -> np.ndarray:
     """Add the steps that a script's own checkpoint has kept. After such a resize, the ranks count from 0 again."""
     for incident in incidents:
-        if loss_is_upper_bound(evidence := incident.get("evidence") or {}) and incident["generations"]:
+        evidence = incident.get("evidence") or {}
+        if RESIZE in evidence and loss_is_upper_bound(evidence) and incident["generations"]:
             rows, kept = rows.copy(), max(0, evidence[RESIZE]["step"] - incident["steps_lost"])
             rows["step"][rows["generation"] >= incident["generations"][-1]] += kept
     return rows

@@ -44,7 +44,7 @@ from keepstep.core.origin import JobOrigin
 from keepstep.core.policy.explain import value_thresholds
 from keepstep.core.state.incident import loss_is_upper_bound
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.launch import STEPS_UNKNOWN
+from keepstep.core.state.launch import NO_RESTARTS_VARIABLE, STEPS_UNKNOWN
 from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
@@ -542,6 +542,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         policy=options.policy,
         exclusions_dir=str(options.exclusions_dir or ""),
         default_restart_budget=options.max_restarts is None,
+        launcher_forbids_restarts=NO_RESTARTS_VARIABLE in os.environ,
         expects_init=expects_init,
         is_test=os.environ.get("KEEPSTEP_FAULTS", "[]") not in ("", "[]")
         or "KEEPSTEP_SELF_TEST" in os.environ,

@@ -38,6 +38,7 @@ from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import cpython, launch
+from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors.optim import traits, zero
@@ -126,6 +127,7 @@ class _Hooks:
             checkpoint_start.abandon(f"transparent mode is unavailable: {reason}")
             launch.report_unavailable(reason)
             unprotected.remove_hooks()
+            restart_evidence.watch_updates()
             return
         launch.await_rank()
         backend = options.get("backend")
@@ -153,14 +155,9 @@ class _Hooks:
             or not observer.tensor_state.capture.is_commit_point(optimizer)
         ):
             return original(optimizer, *args, **kwargs)
-        if threading.current_thread() is not threading.main_thread():
-            observer.unsupported(OTHER_THREAD)
-            return original(optimizer, *args, **kwargs)
-        if torch._C._current_graph_task_id() >= 0:
-            observer.unsupported(IN_BACKWARD)
-            return original(optimizer, *args, **kwargs)
-        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
-            observer.unsupported(f"{IN_GRAPH} {library_limits.OPTIMIZER_GRAPHS.fix() or 'Keep it outside.'}")
+        if reason := _why_no_commit_point():
+            observer.unsupported(reason)
+            restart_evidence.before_update(is_commit_point=False)
             return original(optimizer, *args, **kwargs)
         if reason := library_limits.why_unprotected() or observer.tensor_state.capture.why_unprotected():
             observer.unsupported(reason)
@@ -233,6 +230,17 @@ class _Hooks:
         self._ended = True
         flush_open_files()  # once all ranks have ended, nobody would write their contents again
         self._observer.script_ended(succeeded=succeeded)
+
+
+def _why_no_commit_point() -> str | None:
+    """Return why the running call of `step()` cannot be a commit point."""
+    if threading.current_thread() is not threading.main_thread():
+        return OTHER_THREAD
+    if torch._C._current_graph_task_id() >= 0:
+        return IN_BACKWARD
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        return f"{IN_GRAPH} {library_limits.OPTIMIZER_GRAPHS.fix() or 'Keep it outside.'}"
+    return None
 
 
 def _select_gpu(optimizer: Optimizer) -> Callable[[], object]:

@@ -30,6 +30,7 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.process import compiler_loading, gpu_choice, script_environment
 from keepstep.transparent.records import CommitRecord, RecordCodec, RecordStore
+from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.session import TransparentSession
@@ -72,6 +73,7 @@ class TransparentWorker:
         generation = self._await_generation(progress)
         self._rank = self._choose_rank(generation)
         set_rank_environment(self._rank)
+        restart_evidence.send = session.link.send
 
         tensors = TensorState(session)
         collectives = Collectives(session, tensors.peers.shards)
@@ -241,6 +243,7 @@ class TransparentWorker:
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
+        restart_evidence.before_update()
         backward_loss.passes.stop()
         self._report_notices()
         default_store().at_commit_point()

@@ -7,7 +7,7 @@ import os
 import sys
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
@@ -16,8 +16,10 @@ from keepstep.core.state.launch import (
     BOOTSTRAP_VARIABLE,
     NODE_STRIDES_VARIABLE,
     RECORD_INPUTS_VARIABLE,
+    SCRIPT_SAVES_VARIABLE,
     UNPROTECTED_VARIABLE,
 )
+from keepstep.core.types import ScriptSaves
 from keepstep.errors import UsageError
 from keepstep.inputs.placement_variables import node_numbers
 from keepstep.platforms.scheduler_variables import SCHEDULER_VARIABLE, SchedulerVariables
@@ -70,6 +72,8 @@ class WorkerPlacement:
     master_addr: str = ""
     restart_count: int = 0
     bootstrap: str = ""
+    finds_saves: bool = False
+    must_load: ScriptSaves | None = None
 
 
 def command_line(spec: JobSpec) -> list[str]:
@@ -123,6 +127,8 @@ def worker_environment(
         env[UNPROTECTED_VARIABLE] = "1"
     elif placement.bootstrap:
         env[BOOTSTRAP_VARIABLE] = placement.bootstrap
+    if placement.finds_saves:
+        env[SCRIPT_SAVES_VARIABLE] = json.dumps(placement.must_load and asdict(placement.must_load))
     if spec.checkpoints is not None and not is_unprotected:
         env[RECORD_INPUTS_VARIABLE] = "1"
     _add_torchrun_variables(env, spec, placement)

@@ -298,6 +298,8 @@ class NodeWorkers:
             master_addr=action.master_addr,
             restart_count=action.restart_count,
             bootstrap=action.bootstrap,
+            finds_saves=action.finds_saves,
+            must_load=action.must_load,
         )
         if spec.preload and spec.launch != "program":
             await self._preloader.load(spec.preload, partial(forkserver_environment, spec, segment_dir))

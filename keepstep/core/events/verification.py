@@ -8,7 +8,7 @@ from typing import Literal
 
 from keepstep.core.message import ExitReason, ResentEvent, WorkerEvent, message
 from keepstep.core.timeouts import Workload
-from keepstep.core.types import StatePart
+from keepstep.core.types import ScriptSaves, StatePart
 
 # ---- replicas and self-checks ---------------------------------------------------------------------
 
@@ -171,6 +171,32 @@ class LimitsNoticed(ResentEvent):
 
     worker: int
     notices: tuple[str, ...]
+
+
+@message("ScriptSaveFound")
+class ScriptSaveFound(ResentEvent):
+    """The script has saved a checkpoint where the setup of rank 0 had looked."""
+
+    worker: int
+    saves: ScriptSaves
+
+
+@message("RestartChecked")
+class RestartChecked(ResentEvent):
+    """A rank that was started with `StartWorker.must_load` has reached its first update, or has been stopped.
+
+    Attributes:
+        rejection: Why the script must not go on. The rank waits to be ended.
+        path: From rank 0, a file of the newest checkpoint, which it has loaded.
+        updates: The highest step counter of its optimizers, if that is known.
+        is_commit_point: Whether that update is one. It is not in another thread, for example.
+    """
+
+    worker: int
+    rejection: str | None = None
+    path: str | None = None
+    updates: int | None = None
+    is_commit_point: bool = True
 
 
 @message("InputsCompared")

@@ -30,6 +30,7 @@ from keepstep.core.job.protection.restart_budget import (
     may_restart_all,
     may_start_worker,
     renew_budget,
+    why_no_restart,
 )
 from keepstep.core.job.protection.self_checks import (
     LOOP,
@@ -335,8 +336,10 @@ def _give_up(state: JobState, why: str, now_s: float) -> None:
     if rolls_back:
         _restart(state, "rollback", last.reason, now_s)
     else:
+        # The log may have announced a restart from the script's checkpoint.
+        rejection = state.script_restarts.saves and why_no_restart(state, now_s)
         state.close_incident(now_s, last.resolution)
-        state.end(last.exit_code, last.reason, now_s)
+        state.end(last.exit_code, f"{last.reason}; {rejection}" if rejection else last.reason, now_s)
 
 
 def _roll_back_if_saved(state: JobState, now_s: float) -> None:

@@ -20,6 +20,7 @@ from keepstep.core.events import (
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.job.protection.replica_rules import ABOUT
+from keepstep.core.job.protection.script_restarts import with_outcome
 from keepstep.core.job.protection.self_checks import why_unrecoverable
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.replicas.comparison import ReplicaKind, compare, decode_all, list_names
@@ -129,7 +130,7 @@ def _diverged(
         state.protection.replicas.mark_differing(ranks)
         state.persist("note", {"about": ABOUT, **state.protection.replicas.body()})
         state.persist("note", {"about": "fingerprint", "text": text, "step": step, "ranks": ranks})
-        state.log(f"protection off: {text}. Training continues", "error")
+        state.log(with_outcome(state, f"protection off: {text}. Training continues"), "error")
         return
     state.persist("note", {"about": "corruption", "names": what, "step": step, "ranks": ranks})
     state.protection.comparisons.rebuilt.update(dict.fromkeys(ranks, step))

@@ -27,6 +27,7 @@ from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.state.mirrors import MirrorLocality
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
+from keepstep.core.state.script_restarts import ScriptRestarts
 from keepstep.core.state.suspicions import GivenUpNode
 
 
@@ -208,6 +209,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             failing[str(body["check"])] = str(body["reason"])
             if not body["reason"]:
                 del failing[str(body["check"])]
+        case "script_restarts":
+            state.script_restarts = ScriptRestarts.from_body(body, clock_shift_s)
         case "no_commit":
             state.protection.no_commit_reason = body["reason"]
         case "fingerprint":

@@ -58,10 +58,12 @@ from keepstep.core.events import (
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaEvent,
+    RestartChecked,
     RestoreFailed,
     Resumed,
     ScriptEnded,
     ScriptFailed,
+    ScriptSaveFound,
     ScriptTimeoutsChanged,
     SelfCheckFailed,
     SelfCheckPassed,
@@ -116,9 +118,11 @@ from keepstep.core.job.protection.inputs import forget_lost_observers, inputs_co
 from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
 from keepstep.core.job.protection.notices import limits_noticed
 from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
+from keepstep.core.job.protection.script_restarts import restart_checked, script_save_found
 from keepstep.core.job.protection.self_checks import (
     STARTUP,
     fingerprint_taken,
+    protection,
     self_check_failed,
     self_check_passed,
 )
@@ -290,6 +294,10 @@ class JobMachine:
                 backward_passes_counted(state, event, now_s)
             case LimitsNoticed():
                 limits_noticed(state, event)
+            case ScriptSaveFound():
+                script_save_found(state, event, is_protected=protection(state).on)
+            case RestartChecked():
+                restart_checked(state, event, now_s)
             case InputsCompared():
                 inputs_compared(state, event, now_s)
             case DrillStallCharged():

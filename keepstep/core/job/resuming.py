@@ -239,7 +239,7 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
         checkpoints.expected_step = expected_step(state, generation)
     if choice is not None and choice.own_path is not None and not generation.checkpoint:
         lost = _record_own_resume(state, choice, reached)
-    elif resize and state.transparent and not generation.checkpoint:
+    elif (resize or state.script_restarts.is_checking) and state.transparent and not generation.checkpoint:
         lost = 0  # the script's own checkpoint decides; see `sizes.record_resize`
     elif checkpoints.started and reached:
         event = "reloaded" if resize and not lost else "rolled_back"

@@ -14,6 +14,7 @@ from keepstep.core.job.launch.first_start import (
     in_rank_order,
     init_call,
     runs_unprotected,
+    slots_for_start,
     supervise,
 )
 from keepstep.core.job.launch.sizes import (
@@ -25,7 +26,8 @@ from keepstep.core.job.launch.sizes import (
     usable_nodes,
 )
 from keepstep.core.job.missing_nodes import blame_missing_nodes
-from keepstep.core.job.protection.restart_budget import may_restart_all, needs_explicit_limit
+from keepstep.core.job.protection.restart_budget import needs_own_checkpoint, why_no_restart
+from keepstep.core.job.protection.script_restarts import begin_script_restart
 from keepstep.core.job.resuming import (
     candidates_are_known,
     checkpoint_to_load,
@@ -34,6 +36,7 @@ from keepstep.core.job.resuming import (
 )
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.job.scheduling.node_groups import waits_for_exits
+from keepstep.core.job.scheduling.preemption import request_machine
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.incident import RESIZE
@@ -57,13 +60,12 @@ def restart_all_ranks(
         blame_missing_nodes(state, now_s)
     state.incident.resolution = resolution
     counted = counted and not smaller_size(state)
-    if counted and not may_restart_all(state, now_s):
-        used, limit = state.restarts.counted, state.config.max_restarts
-        why = f"the job has already been restarted {used} times (max restarts {limit})"
-        if needs_explicit_limit(state):
-            why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
+    if counted and (why := why_no_restart(state, now_s)):
         state.end_or_resize(state.recovery.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
+    origin = "the newest checkpoint" if state.checkpoints.saved_step else "the start of the script"
+    if counted and needs_own_checkpoint(state):
+        origin = begin_script_restart(state, now_s)
     if counted:  # with checkpoints, only a job that gets past this step counts as healthy again
         state.restarts.note(state.progress.published if state.config.checkpoints else 0, now_s)
     if state.transparent:
@@ -71,7 +73,6 @@ def restart_all_ranks(
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
-    origin = "the newest checkpoint" if state.checkpoints.saved_step else "the start of the script"
     state.log(f"{state.incident.without_causes(reason)}: restarting all ranks from {origin}", "warning")
     discard_ranks(state, reason, now_s)
 
@@ -161,10 +162,10 @@ def advance_startup(state: JobState, now_s: float) -> None:
     reuse_quarantined_slots(state, size - state.members.active_count(), f"for world size {size}")
     assign_ranks(state, now_s)
     wanted = size + _spares_at_start(state) - state.members.active_count()
-    # A worker that runs only the script could not be given a rank later.
+    # A worker of an unprotected script could not be given a rank later.
     launch = state.members.launch
-    if wanted > 0 and (launch.ranks or not launch.runs_only_script):
-        state.start_workers(state.free_slots()[:wanted], "job start")
+    if wanted > 0 and (launch.ranks or not launch.obstacle):
+        state.start_workers(slots_for_start(state, now_s)[:wanted], "job start")
     if runs_unprotected(state):
         supervise(state, now_s)
         return
@@ -213,6 +214,8 @@ def advance_startup(state: JobState, now_s: float) -> None:
         state.stop_waiting()  # already reported, and it may last for the whole job
         return
     ending = bool(alive) and active < size and alive >= size
+    if active < size and not ending and launch.restart_count:
+        what = request_machine(state, f"the restart needs {what}", now_s) or what
     wait_for(state, what, now_s, times_out=active < size and not ending, skip_first_log=True)
 
 

@@ -10,6 +10,9 @@ from typing import Any
 from keepstep.core.events import NodeRecoveryPlanned, RecoveryAssumed, StateReceived
 from keepstep.core.types import Course, Generation
 
+# A key of the evidence: the directory from which the restarted script had to load its own checkpoint.
+SCRIPT_SAVES = "script_saves"
+
 
 @dataclass(slots=True)
 class MemberTimes:
@@ -395,8 +398,8 @@ class Incident:
 
 
 def loss_is_upper_bound(evidence: Mapping[str, Any]) -> bool:
-    """Return whether an incident has resized a script that then loaded its own checkpoint, if any."""
-    return RESIZE in evidence and CHECKPOINT not in evidence
+    """Return whether an incident has resized or restarted a script that then loaded its own checkpoint, if any."""
+    return (RESIZE in evidence or SCRIPT_SAVES in evidence) and CHECKPOINT not in evidence
 
 
 def announced_after_s(body: Mapping[str, Any]) -> float:

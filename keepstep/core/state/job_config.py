@@ -20,6 +20,7 @@ class JobConfig:
         max_restarts: Workers that may be started for lack of a spare, including restarts of all ranks,
             between periods of healthy training. See `restarts`.
         default_restart_budget: The user set no limit, so only crash loops are bounded.
+        launcher_forbids_restarts: A wrapped launcher was given `--max-restarts 0`. That leaves the budget alone.
         expects_init: The script is known to call `keepstep.init()`. Otherwise spares start after a rank calls
             it.
         transparent: Workers are started with the hooks of transparent mode, until they choose a mode.
@@ -74,6 +75,7 @@ class JobConfig:
     job: str = ""
     max_restarts: int = 3
     default_restart_budget: bool = False
+    launcher_forbids_restarts: bool = False
     expects_init: bool = True
     transparent: bool = False
     not_transparent_because: str | None = None
@@ -135,6 +137,11 @@ class JobConfig:
             if self.min_nodes
             else None
         )
+
+    @property
+    def restarts_resuming_script(self) -> bool:
+        """Whether an unprotected script restarts by default, if it is known to load its own checkpoint."""
+        return self.default_restart_budget and not (self.observe or self.launcher_forbids_restarts)
 
     def __post_init__(self) -> None:
         at_least = {

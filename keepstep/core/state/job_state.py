@@ -54,6 +54,7 @@ from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.protection import ProtectionState
 from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
 from keepstep.core.state.resizing import ResizeState
+from keepstep.core.state.script_restarts import ScriptRestarts
 from keepstep.core.state.spares import SparePool
 from keepstep.core.state.suspicions import Suspicions
 from keepstep.core.state.verification import Verification
@@ -165,6 +166,7 @@ class JobState:
     progress: ProgressState = field(default_factory=ProgressState)
     recovery: RecoveryState = field(default_factory=RecoveryState)
     restarts: Restarts = field(default_factory=Restarts)
+    script_restarts: ScriptRestarts = field(default_factory=ScriptRestarts)
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
     nan_reports: NanReports = field(default_factory=NanReports)
@@ -521,6 +523,9 @@ class JobState:
             )
         for new in started:
             launch, bootstrap = self.members.launch, self._bootstrap(new.number)
+            is_rank = bootstrap == "restart" or (bootstrap == "rank" and new.number in launch.ranks)
+            finds_saves = is_rank and self.config.restarts_resuming_script
+            is_checked = finds_saves and self.script_restarts.is_checking
             self.actions.append(
                 StartWorker(
                     worker=new.number,
@@ -531,6 +536,8 @@ class JobState:
                     master_addr=launch.master_addr,
                     restart_count=launch.restart_count,
                     bootstrap=bootstrap,
+                    finds_saves=finds_saves,
+                    must_load=self.script_restarts.saves if is_checked else None,
                     world_size=self.config.world_size if self.config.min_nodes else 0,
                 )
             )

@@ -14,6 +14,9 @@ MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
 TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
 TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
 BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
+# Set for `StartWorker.finds_saves`. It holds `StartWorker.must_load` as JSON.
+SCRIPT_SAVES_VARIABLE = "KEEPSTEP_SCRIPT_SAVES"
+NO_RESTARTS_VARIABLE = "KEEPSTEP_LAUNCHER_FORBIDS_RESTARTS"  # passes `JobConfig.launcher_forbids_restarts`
 UNPROTECTED_VARIABLE = "KEEPSTEP_UNPROTECTED"  # set for the workers that run only the script
 # A failure report that contains this is about Keepstep's own connections, which the script does not need.
 GROUP_SETUP_FAILED = "Keepstep's setup of a process group failed"
@@ -47,6 +50,7 @@ class LaunchState:
         exited_without_init: Whether a worker ran the script to its end without it.
         notice_at_s: When to report that the job is unprotected; None once reported.
         relaunching: The previous workers are being killed, and all ranks start again afterwards.
+        gather_until_s: How long to wait for a loss that explains a rank's exit.
     """
 
     ranks: dict[int, int] = field(default_factory=dict)
@@ -60,6 +64,7 @@ class LaunchState:
     idle_until_s: float | None = None  # how long the start waits for workers that are not idle yet
     notice_at_s: float | None = None
     relaunching: bool = False
+    gather_until_s: float | None = None
 
     def script_ended_without_init(self) -> None:
         self.exited_without_init = True

@@ -8,6 +8,9 @@ from dataclasses import dataclass, field
 # An hour keeps restart overhead small, and the step count shows that the time was spent training.
 HEALTHY_S = 3600.0
 HEALTHY_STEPS = 100
+# For the default budget. Few steps, because one step may take hours.
+DEFAULT_HEALTHY_S = 600.0
+DEFAULT_HEALTHY_STEPS = 3
 
 
 @dataclass(slots=True, kw_only=True)

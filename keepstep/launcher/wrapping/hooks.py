@@ -21,7 +21,7 @@ from pathlib import Path, PosixPath
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
-from keepstep.core.state.launch import MLFLOW_RUNS_VARIABLE
+from keepstep.core.state.launch import MLFLOW_RUNS_VARIABLE, NO_RESTARTS_VARIABLE
 from keepstep.escaping import for_terminal
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.wrapping.context import (
@@ -39,6 +39,7 @@ MAX_SPAWN_ARGUMENT_BYTES = 64 << 10
 _LOCAL_RANK = "${local_rank}"  # torchrun's placeholder in a script's arguments
 _COUNTS_GPUS = "KEEPSTEP_NUM_GPUS_GIVEN"  # from the first of DeepSpeed's two launcher processes to the second
 _GENERATED_RUN_ID = re.compile(r"none|[0-9a-f-]{36}")
+_MAX_RESTARTS_FLAG = re.compile(r"--max[-_]restarts?(=|$)")
 _TORCHRUN_DEFAULTS = {
     "max_restarts": 0,
     "role": "default",
@@ -144,7 +145,10 @@ def _on_launch_agent(config: Any, entrypoint: Any, args: list[Any], **_: Any) ->
         flags["node_rank"] = config.rdzv_configs["rank"] if static else None
     elif static:
         flags["master_port"] = config.rdzv_endpoint.rpartition(":")[2]
-    _run_job(_job_command(flags, [entrypoint, *map(str, args)]))
+    # The launcher's default is 0 too, so only its command line tells whether the user has ruled restarts out.
+    forbids_restarts = not config.max_restarts and any(map(_MAX_RESTARTS_FLAG.match, sys.argv))
+    variables = {NO_RESTARTS_VARIABLE: "1"} if forbids_restarts else {}
+    _run_job(_job_command(flags, [entrypoint, *map(str, args)]), **variables)
     return dict.fromkeys(range(config.nproc_per_node))
 
 

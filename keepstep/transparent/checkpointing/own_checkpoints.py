@@ -40,7 +40,7 @@ UPDATES = "updates"  # in a header's contents: the result of `count_updates`
 MAX_SEARCHED_ENTRIES = 20_000
 _MAX_WAIT_S = 6 * 3600.0  # for the setups of the other ranks
 # `from_pretrained` and torch.distributed.checkpoint load these without calling `load_state_dict`.
-_LOADED_IN_PLACE = re.compile(r"(model[-\dof]*\.(safetensors|bin)|\.distcp|/\.metadata)$")
+LOADED_IN_PLACE = re.compile(r"(model[-\dof]*\.(safetensors|bin)|\.distcp|/\.metadata)$")
 
 
 def count_updates() -> int | None:
@@ -135,7 +135,7 @@ class OwnCheckpointCheck:
         if not was_missed and not any(first <= found.st_mtime_ns <= last for first, last in self._runs):
             self._staged = self._staged or path
             return
-        self._has_loaded_weights |= _LOADED_IN_PLACE.search(path) is not None
+        self._has_loaded_weights |= LOADED_IN_PLACE.search(path) is not None
         if self._own is None:
             self._own = path
             self._patches.on_import(
@@ -157,7 +157,7 @@ class OwnCheckpointCheck:
         if self._is_snapshot(os.path.dirname(path)) or places.is_shared_with_job(path):
             return False
         try:
-            return _LOADED_IN_PLACE.search(path) is not None or checkpoints.is_checkpoint(path)
+            return LOADED_IN_PLACE.search(path) is not None or checkpoints.is_checkpoint(path)
         except OSError:  # the script cannot read it either
             return False
 

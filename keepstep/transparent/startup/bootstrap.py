@@ -24,6 +24,7 @@ from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import launch
 from keepstep.transparent.process.collector import collector_paused
+from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.startup import spare
 from keepstep.worker.process import input_recorder, script_runner
 from keepstep.worker.session import rank_environment
@@ -69,6 +70,7 @@ def _install_hooks() -> None:
         _run_unprotected(str(error) or type(error).__name__)
     else:
         _script_ended = hooks.script_ended
+    restart_evidence.after_torch_import()
 
 
 def _run_unprotected(why: str) -> None:
@@ -88,6 +90,7 @@ def _run_unprotected(why: str) -> None:
             launch.report_unavailable(why)
             sandbox.stop_recording()
             input_recorder.stop()
+            restart_evidence.watch_updates()
         return original(*args, **kwargs)
 
     Patches().assign_everywhere(original, init_process_group)
@@ -97,6 +100,8 @@ def _on_script_end(succeeded: bool) -> None:
     if checkpoint_start.own_check is not None and launch.applies():
         checkpoint_start.own_check.script_ended(None if succeeded else sys.exception())
     spare_start.report_storage_failure(succeeded)
+    if succeeded and launch.applies():
+        restart_evidence.script_succeeded()
     if succeeded:
         checkpoint_start.abandon("the script has ended without initializing a process group")
     if _script_ended is not None and launch.applies():
@@ -106,6 +111,7 @@ def _on_script_end(succeeded: bool) -> None:
 def run(command: Sequence[str]) -> None:
     """Run `[python, -u, ...]` in this process, in the role that the agent has given it."""
     role = os.environ.pop(BOOTSTRAP_VARIABLE)
+    restart_evidence.take_request()
     launch.begin(command, spare=role == "spare")
     catalog.declare()
     if role == "spare":
@@ -117,6 +123,8 @@ def run(command: Sequence[str]) -> None:
     if role != "spare":  # a replacement finds the inputs in its rank's record
         sandbox.record_inputs()
         input_recorder.begin(command)
+    if not sandbox.active():
+        restart_evidence.before_script()
     install()
     script_runner.run(command, on_end=_on_script_end)
 

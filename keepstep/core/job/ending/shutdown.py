@@ -14,7 +14,7 @@ from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.missing_nodes import blame_missing_nodes
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
-from keepstep.core.job.protection.restart_budget import may_restart_all
+from keepstep.core.job.protection.restart_budget import may_restart_all, needs_own_checkpoint
 from keepstep.core.job.protection.self_checks import count_lost_steps, protection, why_unrecoverable
 from keepstep.core.job.restarts_in_place import is_warming_up
 from keepstep.core.job.scheduling.node_groups import count_slot_failure
@@ -63,14 +63,16 @@ def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: floa
     if may_lack_peer and (loss := blame_missing_nodes(state, now_s)):
         ending = replace(ending, reason=f"{loss}; then {ending.reason}", by="")
     requested = state.transparent and not state.config.default_restart_budget
-    if not (requested and training and may_restart_all(state, now_s)):
+    # By default, only an error that follows another rank's loss can lead to a restart.
+    may_follow_loss = (may_lack_peer or state.incident is not None) and needs_own_checkpoint(state)
+    if not ((requested or may_follow_loss) and training and may_restart_all(state, now_s)):
         end_or_check_again(state, code, ending.reason, now_s, by=ending.by)
         return
     state.lifecycle.cancel_ending()
     state.recovery.script_failed(code)
     if state.incident is None:
         incident = state.open_incident("death", ending.reason, now_s, None, None)
-        incident.evidence[SCRIPT_ERROR] = ending.by == "script"
+        incident.evidence[SCRIPT_ERROR] = ending.by == "script" and not may_follow_loss
     count_lost_steps(state)
     restart_all_ranks(state, "rollback", ending.reason, now_s)
 

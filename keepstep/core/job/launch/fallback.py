@@ -9,6 +9,7 @@ Either way the job has no generation afterwards, and `first_start` supervises it
 from __future__ import annotations
 
 from keepstep.core.events import SelfCheckFailed
+from keepstep.core.job.protection.script_restarts import reject_restart, with_outcome
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_UNPROTECTED
 
@@ -45,7 +46,7 @@ def train_unprotected(state: JobState, reason: str, now_s: float) -> None:
     has_ranks = bool(launch.ranks or state.generations)
     restarts = bool(launch.mode) or not has_ranks
     how = "restarts and runs" if restarts else "runs"
-    state.log(f"{reason}. The job {how} unprotected, as under torchrun, and spares are not used", "warning")
+    state.log(with_outcome(state, f"{reason}. The job {how} unprotected, as under torchrun"), "warning")
     if restarts:
         restart_unprotected(state, now_s)
         return
@@ -56,6 +57,9 @@ def train_unprotected(state: JobState, reason: str, now_s: float) -> None:
 
 def restart_unprotected(state: JobState, now_s: float) -> None:
     """Kill all workers. Once they have exited, `first_start` launches ranks that run only the script."""
+    if state.script_restarts.is_checking:
+        reject_restart(state, "its ranks would have to run without Keepstep's code", now_s)
+        return
     state.close_incident(now_s, "restarted_in_setup")
     state.persist("note", {"about": "unprotected_restart"})
     forget_protected_start(state)

@@ -7,6 +7,7 @@ look alike, so this changes what users are told and nothing that is done to the 
 from __future__ import annotations
 
 from keepstep.core.events import BackwardPassesCounted
+from keepstep.core.job.protection.script_restarts import with_outcome
 from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
@@ -52,7 +53,7 @@ def _report(state: JobState, span: str, now_s: float) -> None:
             )
         _set_reason(state, reason)
         if protection(state).on:  # otherwise the user already has a better reason
-            state.log(f"protection off: {reason}", "warning")
+            state.log(with_outcome(state, f"protection off: {reason}"), "warning")
     # The first commit closes the incident of a restart. Without one, the job would be shown as recovering for ever.
     has_restarted = state.incident is not None and state.incident.resolution == "restarted_in_setup"
     if has_restarted and state.recovery.failure_report is None:

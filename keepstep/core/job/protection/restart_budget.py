@@ -6,11 +6,10 @@ the eight workers of a lost node count once, and is renewed sooner.
 
 from __future__ import annotations
 
+from keepstep.core.job.protection.script_restarts import NEEDS_FLAG, why_no_script_restart
+from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.state.job_state import JobState
-
-# For the default budget. Few steps, because one step may take hours.
-DEFAULT_HEALTHY_S = 600.0
-DEFAULT_HEALTHY_STEPS = 3
+from keepstep.core.state.recovery import DEFAULT_HEALTHY_S, DEFAULT_HEALTHY_STEPS
 
 
 def renew_budget(state: JobState, now_s: float) -> None:
@@ -28,17 +27,26 @@ def renew_budget(state: JobState, now_s: float) -> None:
 
 def may_restart_all(state: JobState, now_s: float) -> bool:
     """Return whether all ranks may start again, from a checkpoint or the top of the script."""
+    return why_no_restart(state, now_s) is None
+
+
+def why_no_restart(state: JobState, now_s: float) -> str | None:
+    """Return why all ranks may not start again, or None."""
     renew_budget(state, now_s)
     config = state.config
-    if needs_explicit_limit(state):
-        return False
-    return state.restarts.counted < config.max_restarts or config.observe
+    if needs_own_checkpoint(state):
+        if protection(state).on and state.progress.setup_over:
+            return f"as under torchrun, {NEEDS_FLAG}"
+        return why_no_script_restart(state, now_s)
+    if state.restarts.counted < config.max_restarts or config.observe:
+        return None
+    return f"the job has already been restarted {state.restarts.counted} times (max restarts {config.max_restarts})"
 
 
-def needs_explicit_limit(state: JobState) -> bool:
-    """Return whether only --max-restarts would allow a restart, as in torchrun.
+def needs_own_checkpoint(state: JobState) -> bool:
+    """Return whether all ranks may restart only if the script loads a checkpoint of its own.
 
-    An unmodified script may not expect to start again from step 0.
+    An unmodified script may not expect to start again from step 0, unless the user has given --max-restarts.
     """
     return state.transparent and state.config.default_restart_budget and not state.has_checkpoint
 

@@ -14,6 +14,7 @@ from itertools import islice
 
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.job.protection.replica_rules import fingerprint_seen
+from keepstep.core.job.protection.script_restarts import failure_outcome, with_outcome
 from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import STEPS_UNKNOWN
@@ -170,8 +171,10 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
             state.mirrors.review_all()
         name = state.name(event.worker)
         consequence = _CONSEQUENCES.get(event.check, "its failure would end the job")
+        if state.transparent and event.check != NODE_FILES and (outcome := failure_outcome(state)):
+            consequence = f"{'a' if event.check == SCRIPT else 'its'} failure {outcome}"
         if state.config.retries_nan and event.check != NODE_FILES:
-            consequence += ", and --on-nan retry cannot repeat a step"
+            consequence = f"--on-nan retry cannot repeat a step, and {consequence}"
         reason = _with_advice(state, event.reason) if event.check == SCRIPT else event.reason
         state.log(f"protection off: {name}: {reason.rstrip('.')}. Training continues; {consequence}", "error")
 
@@ -214,7 +217,12 @@ def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
     state.log(text, "error")
     state.persist("note", body)
     if not state.protection.divergence and not state.config.observe:
-        state.log("protection off: a replacement could copy corrupted state. Training continues", "error")
+        state.log(
+            with_outcome(
+                state, "protection off: a replacement could copy corrupted state. Training continues"
+            ),
+            "error",
+        )
     state.protection.divergence = state.protection.divergence or text
 
 

@@ -77,7 +77,7 @@ class Rotation(NamedTuple):
         rest = path.removeprefix(self.old)
         if paths.status(self.new + rest):
             return self.new + rest
-        numbers = dict(zip(_numbers(self.old), _numbers(self.new), strict=True))
+        numbers = dict(zip(name_numbers(self.old), name_numbers(self.new), strict=True))
         return self.new + _NUMBER.sub(lambda match: numbers.get(match[0], match[0]), rest)
 
 
@@ -137,29 +137,32 @@ def _find_rotation(root: str, needed: Sequence[str], since_ns: int) -> Rotation 
     # Numbers that stay the same, such as a rank's, come first. Then the oldest, which leaves steps to train.
     order: dict[str, tuple[int, int]] = {}
     for sibling in siblings:
-        if sibling == root or _pattern(sibling) != _pattern(root):
+        if sibling == root or name_pattern(sibling) != name_pattern(root):
             continue
         found = paths.status(sibling)
         if found is not None and found.st_mtime_ns >= since_ns:
-            pairs = zip(_numbers(root), _numbers(sibling), strict=True)
+            pairs = zip(name_numbers(root), name_numbers(sibling), strict=True)
             order[sibling] = (sum(old != new for old, new in pairs), found.st_mtime_ns)
     for sibling in sorted(order, key=order.__getitem__):
         rotation = Rotation(old=root, new=sibling)
-        if all(_is_complete(rotation.translate(path)) for path in needed):
+        if all(is_complete_file(rotation.translate(path)) for path in needed):
             return rotation
     return None
 
 
-def _is_complete(location: str) -> bool:
+def is_complete_file(location: str) -> bool:
+    """Return whether a file exists, and is no half-written checkpoint."""
     with contextlib.suppress(OSError):
         if stamp_of(location) is not None:
             return not checkpoints.is_checkpoint(location) or checkpoints.is_complete(location)
     return False
 
 
-def _pattern(path: str) -> list[str]:
+def name_pattern(path: str) -> list[str]:
+    """Return the parts of a file's name that all checkpoints of its series share."""
     return _NUMBER.split(_VERSION_SUFFIX.sub("", os.path.basename(path)))
 
 
-def _numbers(path: str) -> list[str]:
+def name_numbers(path: str) -> list[str]:
+    """Return the numbers between the parts of `name_pattern`."""
     return _NUMBER.findall(_VERSION_SUFFIX.sub("", os.path.basename(path)))

@@ -29,6 +29,7 @@ OWNERS = {
     "progress": RECOVERY,
     "recovery": RECOVERY,
     "restarts": ("protection/restart_budget",),
+    "script_restarts": ("protection/script_restarts",),
     "failed_generations": ("retries/escalation",),
     "exception_retries": ("retries/exceptions",),
     "nan_reports": ("retries/nan",),
