@@ -177,7 +177,9 @@ def protection_line(status: Mapping[str, Any]) -> str:
         return ""
     ranks = ", ".join(map(str, protection["ranks"][:8])) + (", ..." if len(protection["ranks"]) > 8 else "")
     scope = f" for rank {ranks}" if ranks else ""
-    return f"protection off{scope}: {protection['reason']}"
+    line = f"protection off{scope}: {protection['reason']}"
+    outcome = protection.get("on_failure")
+    return f"{line.rstrip('.')}. A failure {outcome}" if outcome else line
 
 
 def starting_line(status: Mapping[str, Any]) -> str:

@@ -11,6 +11,7 @@ from keepstep.core.job.checkpoint_rules import checkpoint_status
 from keepstep.core.job.protection.backups import ranks_without_backup
 from keepstep.core.job.protection.copies import has_local_mirror
 from keepstep.core.job.protection.protection_status import reported_protection
+from keepstep.core.job.protection.script_restarts import failure_outcome
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
@@ -125,6 +126,9 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
             "starting": job_phase(state) == "setup" and (protection_status.starting or protection_status.on),
             "reason": protection_status.reason,
             "ranks": list(protection_status.ranks),
+            "on_failure": None
+            if protection_status.on or protection_status.tries_recovery
+            else failure_outcome(state),
         },
     }
 

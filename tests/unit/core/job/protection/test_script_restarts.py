@@ -2,6 +2,7 @@
 
 import pytest
 
+from keepstep.client.views.status import protection_line
 from keepstep.core.actions import EndJob, FindPreemptible, Persist, StartWorker
 from keepstep.core.events import (
     AgentJoined,
@@ -100,6 +101,13 @@ def test_nothing_is_watched_or_restarted_against_the_users_choice(config):
     kill_rank(job, 1)
     job.advance_time(60)
     assert end_reason(job) and not any(start.finds_saves for start in of(StartWorker, job.past))
+
+
+def test_status_says_what_a_failure_would_do():
+    job = unprotect(training(), saves=False)
+    assert "A failure would end the job" in protection_line(job.machine.snapshot())
+    job.send(ScriptSaveFound(worker=0, saves=SAVES))
+    assert "must then load its newest checkpoint in /out" in protection_line(job.machine.snapshot())
 
 
 def test_explicit_limit_restarts_without_the_check():

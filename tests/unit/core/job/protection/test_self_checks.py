@@ -127,7 +127,13 @@ def test_failed_record_check_unprotects_only_that_rank() -> None:
     job = training()
     job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
     protection_status = job.machine.snapshot()["protection"]
-    assert protection_status == {"on": False, "starting": False, "reason": f"rank 1: {FULL}", "ranks": [1]}
+    assert protection_status == {
+        "on": False,
+        "starting": False,
+        "reason": f"rank 1: {FULL}",
+        "ranks": [1],
+        "on_failure": None,
+    }
     assert job.log_text().count("protection off: rank 1: worker 1") == 1
     job.die(2)
     job.advance_time(0.02)
