@@ -46,7 +46,7 @@ def finish(cluster):
     return cluster.wait_for_exit(WAIT_S)
 
 
-def weights_under_torchrun(folder, *arguments):
+def weights_under_torchrun(folder, style):
     folder.mkdir()
     (folder / "go").touch()
     torchrun = [
@@ -57,7 +57,10 @@ def weights_under_torchrun(folder, *arguments):
         "--rdzv-endpoint=127.0.0.1:0",
     ]
     options = ["--local-addr=127.0.0.1", "--nproc-per-node=2"]
-    subprocess.run([*torchrun, *options, SCRIPT, folder, *arguments], check=True, timeout=WAIT_S)
+    command = [*torchrun, *options, SCRIPT, folder, style]
+    if style == "lightning":  # its own resume is not exact, so the baseline resumes at the same step
+        assert subprocess.run([*command, "--raises"], check=False, timeout=WAIT_S).returncode
+    subprocess.run(command, check=True, timeout=WAIT_S)
     return contents(folder, "weights-*")
 
 
