@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, Process
+from tests.transparent.harness.drills import drill_results
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -86,6 +87,18 @@ def test_lost_node_restarts_the_script_on_the_spare_node(tmp_path, style, cause,
     assert (incident["resolution"], incident["victims"][-1]["node"]) == ("rollback", lost)
     assert steps(tmp_path) == [*range(1, 11), *range(9, 17)]
     assert contents(tmp_path, "weights-*") == weights_under_torchrun(tmp_path / "baseline", style)
+
+
+def test_restarted_job_can_be_protected_again(tmp_path):
+    with paused_job(tmp_path, "dcp", "--heals", options=("--drill-interval", "5s")) as cluster:
+        (worker,) = cluster.nodes["b"].workers().values()
+        worker.kill()
+        (tmp_path / "go").touch()
+        run_dir = cluster.run.path
+        cluster.wait_until(
+            lambda: len({note["rank"] for note in drill_results(run_dir)}) == 2, WAIT_S, "drills", 0.3
+        )
+        assert {note["result"] for note in drill_results(run_dir)} == {"passed"}, cluster.last_output()
 
 
 def test_script_that_only_lists_its_checkpoints_is_stopped_before_it_trains(tmp_path):

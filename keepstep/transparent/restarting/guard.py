@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from keepstep.core.types import ScriptSaves
+from keepstep.patching.patches import Patches
 from keepstep.transparent.checkpointing.own_checkpoints import LOADED_IN_PLACE
 from keepstep.transparent.restarting.lookups import FileListener, is_saved_state, saved_files
 from keepstep.transparent.sandbox import checkpoints, native, paths, places
@@ -40,6 +41,7 @@ class RestartGuard(FileListener):
 
     Args:
         copies: A directory for the other files that the setup replaces or removes, as resuming scripts do with logs.
+        lasting: Gets the patches that must stay; see `FileListener`. After `stop`, they pass all calls on.
         reject: Ends the job for the given reason. The call that it interrupts has had no effect.
     """
 
@@ -50,6 +52,7 @@ class RestartGuard(FileListener):
         rank: int,
         world_size: int,
         copies: str,
+        lasting: Patches,
         reject: Callable[[str], NoReturn],
     ) -> None:
         self._folder = os.path.realpath(saves.folder)
@@ -59,7 +62,7 @@ class RestartGuard(FileListener):
         self._copies = copies
         self._reject = reject
         self._started_ns = time.time_ns()
-        self._pid = os.getpid()
+        self._pid: int | None = os.getpid()  # None once it has stopped
         self._read: dict[str, int] = {}  # when each of the job's checkpoint files was written
         self._has_loaded_weights = False
         self._loaded: str | None = None
@@ -68,17 +71,24 @@ class RestartGuard(FileListener):
         patches = self._patches
         patches.function(builtins, "open", self._open)
         patches.function(os, "open", self._os_open)
-        for module, name in ((os, "remove"), (os, "unlink"), (os, "truncate"), (shutil, "rmtree")):
-            patches.function(module, name, self._remove)
+        for name in ("remove", "unlink", "truncate"):
+            patches.function(os, name, self._remove)
         for name in ("rename", "replace"):
             patches.function(os, name, self._rename)
         patches.function(os, "system", self._system)
-        patches.method(subprocess.Popen, "_execute_child", self._execute_child)
         patches.spread()
-        native.install(self._call_native, patches, writers=True)
-        patches.on_import(
-            {"torch": lambda torch: patches.method(torch.nn.Module, "load_state_dict", self._load)}
+        native.install(self._recorder.call_native, lasting, writers=False)
+        native.install(self._call_native, lasting, writers=True)
+        lasting.function(shutil, "rmtree", self._remove)
+        lasting.spread()
+        lasting.method(subprocess.Popen, "_execute_child", self._execute_child)
+        lasting.on_import(
+            {"torch": lambda torch: lasting.method(torch.nn.Module, "load_state_dict", self._load)}
         )
+
+    def stop(self) -> None:
+        super().stop()
+        self._pid = None
 
     def require_visible_checkpoint(self) -> None:
         """Reject a node that lacks the checkpoints, where the rank could start from step 0 unlike the others."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from keepstep.inputs.code_origin import CodeOrigin, library_folders, origin_by_name
 from keepstep.patching.patches import Patches
-from keepstep.transparent.sandbox import native, places
+from keepstep.transparent.sandbox import places
 from keepstep.transparent.sandbox.inputs.start_checkpoints import holds_training_state, is_complete_file
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.worker.process.setup_recorder import SetupListener, SetupRecorder
@@ -44,14 +44,17 @@ _WRAPPERS = (
 
 
 class FileListener(SetupListener):
-    """Has a recorder of its own, because the shared one's patches end with protection, perhaps during the setup."""
+    """Has a recorder of its own, because the shared one's patches end with protection, perhaps during the setup.
+
+    It may stop after the first commit point. So `_patches` only redirects built-in functions: a census would take a
+    restored attribute of a library for state of the script.
+    """
 
     def __init__(self) -> None:
         self._patches = Patches()
         self._recorder = SetupRecorder()
         self._recorder.attach(self)
         self._recorder.watch_os_functions(self._patches)
-        native.install(self._recorder.call_native, self._patches)
 
     def stop(self) -> None:
         self._patches.remove()
@@ -92,6 +95,8 @@ class SetupLookups(FileListener):
     def looked_up(self, path: str, *, found: bool) -> None:
         if not found:
             self._note(path, _Use.MISSED)
+        elif path.endswith(".safetensors"):  # native code reads it, unseen
+            self._note(path, _Use.READ)
 
     def opened(self, path: str, *, writes: bool, descriptor: int | None = None) -> None:
         if not writes:

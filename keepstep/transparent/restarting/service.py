@@ -19,6 +19,7 @@ from keepstep import clock
 from keepstep.core.events import RestartChecked, ScriptSaveFound
 from keepstep.core.state.launch import SCRIPT_SAVES_VARIABLE
 from keepstep.core.types import ScriptSaves
+from keepstep.patching.patches import Patches
 from keepstep.transparent.checkpointing.own_checkpoints import count_updates
 from keepstep.transparent.restarting.guard import RestartGuard
 from keepstep.transparent.restarting.lookups import SetupLookups
@@ -66,6 +67,7 @@ class RestartEvidence:
                 rank=int(self._rank),
                 world_size=world_size,
                 copies=self._copies,
+                lasting=Patches(),
                 reject=self._reject,
             )
             self._guard.require_visible_checkpoint()

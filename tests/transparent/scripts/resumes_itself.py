@@ -19,6 +19,7 @@ parser.add_argument(
     "--cause", default="symmetric-memory", choices=["symmetric-memory", "thread", "snapshot", "none"]
 )
 parser.add_argument("--raises", action="store_true")
+parser.add_argument("--heals", action="store_true", help="after a restart, be protected and train for ever")
 options = parser.parse_args()
 os.chdir(options.folder)
 STEPS = 16
@@ -28,7 +29,8 @@ rank = dist.get_rank()
 torch.manual_seed(0)
 network = nn.Linear(8, 8)
 data = torch.randn(STEPS * 2, 8)
-if options.cause == "symmetric-memory":
+has_healed = options.heals and os.environ["TORCHELASTIC_RESTART_COUNT"] != "0"
+if options.cause == "symmetric-memory" and not has_healed:
     from torch.distributed import _symmetric_memory
 
     with contextlib.suppress(RuntimeError):  # a CPU has none
@@ -77,12 +79,14 @@ def plain_loop():
         state = torch.load(found[-1])
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
-    for step in range(start + 1, STEPS + 1):
+    for step in range(start + 1, 10**9 if has_healed else STEPS + 1):
         entries = os.scandir("/") if options.cause == "snapshot" else contextlib.nullcontext()
         with entries:
-            model(data[2 * step - 2 + rank]).square().mean().backward()
+            model(data[(2 * step - 2 + rank) % len(data)]).square().mean().backward()
             update(optimizer)
-        if step % 4 == 0 and options.style == "dcp":
+        if step > STEPS:
+            time.sleep(0.2)
+        elif step % 4 == 0 and options.style == "dcp":
             state = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
             dcp.save(state, checkpoint_id=f"out/step_{step:02}")
         elif step % 4 == 0 and rank == 0:

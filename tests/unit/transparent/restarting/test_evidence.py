@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from keepstep.core.types import ScriptSaves
+from keepstep.patching.patches import Patches
 from keepstep.transparent.restarting import guard, lookups
 
 SINCE_NS = 100 * 10**9
@@ -101,11 +102,15 @@ def guarded():
         raise RejectedError(why)
 
     saves = ScriptSaves(folder=os.path.abspath("out"), since_ns=SINCE_NS)
-    active = guard.RestartGuard(saves, rank=0, world_size=16, copies=os.path.abspath("copies"), reject=reject)
+    lasting = Patches()
+    active = guard.RestartGuard(
+        saves, rank=0, world_size=16, copies=os.path.abspath("copies"), lasting=lasting, reject=reject
+    )
     try:
         yield active
     finally:
         active.stop()
+        lasting.remove()
 
 
 @pytest.mark.parametrize(
@@ -176,6 +181,19 @@ def test_truncated_log_is_copied_within_the_limit(tmp_path, monkeypatch):
         with pytest.raises(RejectedError):
             Path("second.log").write_text("")
     assert Path(f"copies{tmp_path}/first.log").read_text() == Path("second.log").read_text() == "rows"
+
+
+def test_stopping_changes_no_attribute_of_a_library():
+    def attributes():
+        return [dict(vars(owner)) for owner in (torch.UntypedStorage, torch.nn.Module, subprocess.Popen)]
+
+    save("out/last.pt")
+    with guarded() as active:
+        during = []
+        lookups_of(lambda: during.extend(attributes()))
+        active.stop()
+        assert attributes() == during
+        shutil.rmtree("out")
 
 
 def test_node_without_a_complete_checkpoint_is_rejected():
