@@ -74,6 +74,8 @@ class MovingWriter(VirtualMirrorWriter):
             report = MirrorChanged(
                 worker=worker.number, rank=rank, node=node, covered_on=covered_on, failure="refused"
             )
+        if report.covered_on == worker.node:
+            cluster.were_local.add(rank)
         is_fenced = worker.number not in cluster.newest_ranks
         if not report.covered_on and not is_fenced and cluster.kind not in NODE_KINDS:
             raise Violation(f"no mirror covers step {len(content)} of rank {rank}")
@@ -107,6 +109,7 @@ class SlowCluster(Cluster):
         self.faulty_move = plan.randint(1, 2)  # off the network, or back
         self.moves = 0
         self.refusals = 0
+        self.were_local = set()
         self.has_local_mirrors = False
         self.newest_ranks = ()
 
@@ -118,6 +121,8 @@ class SlowCluster(Cluster):
             end = super().run()
         if self.moves < self.faulty_move:
             raise Violation(f"the mirrors have moved only {self.moves} times")
+        if self.faulty_move > 1 and len(self.were_local) < RANKS:
+            raise Violation(f"only the mirrors of ranks {self.were_local} have found room on their own nodes")
         if self.kind not in ("node", "cut") and any(entry.body.get("steps_lost") for entry in self.ledger):
             raise Violation("steps were lost although no host was")
         return end

@@ -7,6 +7,7 @@ from tests.sim.slow_network import SlowCluster
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [range(24), pytest.param(range(24, 400), marks=pytest.mark.extended)])
 def test_only_a_lost_host_costs_steps_while_mirrors_move(seeds: range) -> None:
     refusals = rebuilds = 0
