@@ -37,8 +37,25 @@ def test_rebuilds_equal_the_live_state(lane: Lane) -> None:
     lane.spawn(rebuild_every_step)
 
 
+class RecentGradients(torch.optim.Optimizer):
+    """Steps along the last two gradients, which it keeps in a list without copying them."""
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                state = self.state[parameter]
+                state["recent"] = [*state.get("recent", [])[-1:], parameter.grad]
+                parameter.sub_(sum(state["recent"]), alpha=0.01)
+
+
 def rebuild_into_lent_gradients() -> None:
-    factories = (lambda model: [Optimistic(model.parameters(), {})], lambda: Net().cuda())
+    for optimizer in (Optimistic, RecentGradients):
+        rebuild_with(optimizer)
+
+
+def rebuild_with(optimizer) -> None:
+    factories = (lambda model: [optimizer(model.parameters(), {})], lambda: Net().cuda())
     with mirror_nodes("a") as nodes, Rank(nodes, *factories, resumes_script=True).start() as rank:
         rank.check_rebuilds = False
         for step in range(8):

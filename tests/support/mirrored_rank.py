@@ -68,6 +68,8 @@ def state_of(shard):
     """Return a comparable copy of everything that a mirror must reproduce."""
 
     def exact(value):
+        if isinstance(value, list):
+            return list(map(exact, value))
         if not isinstance(value, torch.Tensor):
             return copy.deepcopy(value)
         part = local(value).as_subclass(torch.Tensor)

@@ -172,11 +172,13 @@ class _Replay:
             (rebuild_plan.lineage.step, rebuild_plan.state) if last is None else (last.step, last.state)
         )
         described, expected, extra = self._enter(step, key)
+        if last is not None and before_update:
+            # This comes before the comparison, because it overwrites memory that the optimizer has seen.
+            self._set_gradients(self._gradients(last))
         if different := _first_difference(contents, expected, self._codec):
             raise RebuildError(f"the replay does not reproduce the checksum of {different} at step {step}")
         digest, inexact, result = fingerprints.digest(expected), "", None
         if last is not None and before_update:
-            self._set_gradients(self._gradients(last))
             digest, result = "", self._value(rebuild_plan.state)[1] if rebuild_plan.state else None
         elif last is not None:
             if unverified := [owner for owner in self._apply(last) if owner not in findings.verified]:
