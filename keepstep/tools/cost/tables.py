@@ -22,8 +22,8 @@ FORMULAS = (
         "(M/(1−p) + M·(e^(R/M) − 1)) · (e^((1−p)·(τ·(1+o) + δ)·e^(P/M)/M) − 1)",
         "ours",
     ),
-    ("p, the share of failures that it resolves", "q·(1−h)", "ours"),
-    ("P, its mean pause per failure", "p·r + (p − q·c)·B·max(0, R−r)", "ours"),
+    ("the share p of failures that it resolves", "q·(1−h)", "ours"),
+    ("its mean pause P per failure", "p·r + (p − q·c)·B·max(0, R−r)", "ours"),
     ("failures per lead time that need a spare", "(p − q·c)·L / (M·(e^(R/M) − p·(e^(R/M) − 1)))", "ours"),
 )
 
