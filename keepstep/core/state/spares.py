@@ -30,11 +30,15 @@ class BandwidthResults:
         slow: Node -> the nodes to which it was too slow.
         due_s: Node -> time of its next measurement.
         good: Nodes whose last measurement passed.
+        reference: The sender and receiver of a pending measurement between nodes with ranks.
+        reference_bytes_per_s: The result of the last such measurement, or 0.
     """
 
     slow: dict[str, list[str]] = field(default_factory=dict)
     due_s: dict[str, float] = field(default_factory=dict)
     good: set[str] = field(default_factory=set)
+    reference: tuple[str, str] | None = None
+    reference_bytes_per_s: int = 0
 
     def forget(self, node: str) -> None:
         """Discard a lost node's results, so that it is measured again if it rejoins."""

@@ -22,6 +22,7 @@ from keepstep.exit_codes import EXIT_CHECK_FAILED
 
 FAILURES_UNTIL_QUARANTINE = 2
 MEASUREMENTS_UNTIL_FAILURE = 2
+MIN_SHARE_OF_REFERENCE = 0.25  # measurements compete with the job's traffic, so those of equal links differ
 RETEST_S = 60.0  # the first probation: testing a spare again costs the ranks nothing
 
 
@@ -85,27 +86,53 @@ def _stay_warm(state: JobState, about: str, text: str) -> None:
 
 
 def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
-    """Record a bandwidth result. A node's spares fail after two slow results, to different nodes if possible."""
+    """Record a bandwidth result. A node's spares fail after two slow results, to different nodes if possible.
+
+    A link between the ranks' nodes is measured between the two, since a spare need not be faster than they are.
+    """
+    links = state.spare_pool.links
+    if (event.node, event.to) == links.reference:
+        links.reference = None
+        links.reference_bytes_per_s = event.bytes_per_s
+        for node in sorted(links.slow):
+            _measure(state, node, now_s, again=True)
+        return
     minimum = state.config.min_link_bytes_per_s
+    if event.node in links.slow and links.reference_bytes_per_s:
+        minimum = min(minimum, round(MIN_SHARE_OF_REFERENCE * links.reference_bytes_per_s))
     if not event.detail and event.bytes_per_s >= minimum:
-        state.spare_pool.links.slow.pop(event.node, None)
-        state.spare_pool.links.good.add(event.node)
+        links.slow.pop(event.node, None)
+        links.good.add(event.node)
         return
     if {event.node, event.to} & state.node_health.suspected:
         # An unreachable agent says nothing about the spare.
-        state.spare_pool.links.due_s.pop(event.node, None)
+        links.due_s.pop(event.node, None)
         return
     found = event.detail or f"reaches {event.to} at only {size(event.bytes_per_s)}/s"
-    state.spare_pool.links.good.discard(event.node)
-    slow = state.spare_pool.links.slow.setdefault(event.node, [])
+    links.good.discard(event.node)
+    slow = links.slow.setdefault(event.node, [])
     slow.append(event.to)
     if len(slow) < MEASUREMENTS_UNTIL_FAILURE:
-        _measure(state, event.node, now_s, again=True)
+        _measure_after_slow_result(state, event.node, now_s)
         return
-    del state.spare_pool.links.slow[event.node]
+    del links.slow[event.node]
     for worker in [w for w in state.spares() if w.node == event.node and w.number in state.spare_pool.tests]:
         _failed(state, worker, f"its node {found} (at least {size(minimum)}/s is required)", now_s)
-    state.spare_pool.links.due_s[event.node] = now_s + RETEST_S
+    links.due_s[event.node] = now_s + RETEST_S
+
+
+def _measure_after_slow_result(state: JobState, node: str, now_s: float) -> None:
+    """Measure the reference link, or the node's own again if the job has no other."""
+    links = state.spare_pool.links
+    if links.reference is not None:
+        return  # its result has all slow nodes measured again
+    others = sorted(state.member_nodes() - {node} - state.node_health.suspected)
+    if len(others) < 2:
+        links.reference_bytes_per_s = 0
+        _measure(state, node, now_s, again=True)
+        return
+    links.reference = (others[0], others[1])
+    state.actions.append(MeasureLink(node=others[0], to=others[1]))
 
 
 def state_size_learned(state: JobState, now_s: float) -> None:

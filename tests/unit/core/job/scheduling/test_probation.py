@@ -276,6 +276,19 @@ def test_slot_returns_after_checks_that_prove_no_fault(fail):
     assert not job.machine.state.members.failed_checks["s", 0]
 
 
+@pytest.mark.parametrize(("between_ranks", "is_kept"), [(4_000_000, True), (4_100_000, False), (0, False)])
+def test_slow_spare_is_kept_only_if_the_ranks_links_are_as_slow(between_ranks, is_kept):
+    job = running()
+    pass_test(job)
+    [reference] = of(MeasureLink, job.send(LinkMeasured(node="s", to="a", bytes_per_s=1_000_000)))
+    assert (reference.node, reference.to) == ("a", "b")
+    [second] = of(MeasureLink, job.send(LinkMeasured(node="a", to="b", bytes_per_s=between_ranks)))
+    assert second.node == "s"
+    actions = job.send(LinkMeasured(node="s", to=second.to, bytes_per_s=1_000_000))
+    assert bool(of(KillWorker, actions)) != is_kept
+    assert not job.machine.state.spare_pool.links.slow
+
+
 def test_link_is_measured_again_soon():
     job = running()
     measure_slow_link(job)
