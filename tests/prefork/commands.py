@@ -80,6 +80,9 @@ class PreforkPopen(subprocess.Popen):
         self._close_pipe_fds(*(arguments[name] for name in PIPES))  # type: ignore[attr-defined]
 
     def _server_for(self, command: Sequence[Any], environment: Mapping[str, str]) -> str:
+        # A fork would be in the servers' network namespace, where a simulated host's address is someone else's.
+        if os.readlink("/proc/thread-self/ns/net") != os.readlink("/proc/self/ns/net"):
+            return ""
         if command[0] == sys.executable and WITH_TORCH.items() <= environment.items():
             return self.with_torch
         ours = list(command[:3]) == [sys.executable, "-m", "keepstep"] and environment.get(

@@ -6,10 +6,13 @@ import contextlib
 import os
 import select
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
 
+from tests.prefork.commands import WITH_TORCH
 from tests.support.fabric import Fabric, fabric_or_skip
 
 pytestmark = pytest.mark.slow
@@ -74,3 +77,14 @@ def test_flows_are_routed_around_cables_that_are_down(net: Fabric) -> None:
     assert deliveries(net, len(PORTS)).keys() == set(PORTS)
     net.heal()
     assert [net.path("h0", "h2", port, 9) for port in PORTS[:8]] == before
+
+
+@pytest.mark.extended
+def test_process_started_on_a_host_stays_there_despite_the_prefork_servers(net, prefork, tmp_path):
+    script = tmp_path / "namespace.py"
+    script.write_text("import os; print(os.readlink('/proc/self/ns/net'))")
+
+    def start():
+        return subprocess.check_output([sys.executable, str(script)], env=os.environ | WITH_TORCH, text=True)
+
+    assert net.call("h0", start).strip() == net.call("h0", os.readlink, "/proc/thread-self/ns/net")
