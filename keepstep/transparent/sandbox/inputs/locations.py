@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import importlib.util
 import os
 import re
 import sys
@@ -54,6 +55,8 @@ def owner_of(path: str, directory: str) -> FileOwner:
         return FileOwner.RUNTIME
     if path.startswith(library_folders()):
         return FileOwner.INSTALLATION
+    if _is_cached_bytecode(path):
+        return FileOwner.RUNTIME
     paths.mounts().note_use(path)
     canonical = resolved(path)
     if canonical.startswith(library_folders()):
@@ -86,6 +89,14 @@ def resolved(path: str) -> str:
 def is_secret(path: str, directory: str) -> bool:
     """Return whether a file is under a `secrets` directory, also by way of a link."""
     return is_in_secrets(path, directory) or is_in_secrets(resolved(path), directory)
+
+
+def _is_cached_bytecode(path: str) -> bool:
+    """The input is the module's source. After an edit, Python reads the outdated bytecode and then replaces it."""
+    try:
+        return path.endswith(".pyc") and paths.status(importlib.util.source_from_cache(path)) is not None
+    except ValueError:
+        return False
 
 
 def _is_compiler_cache(cache: str) -> bool:

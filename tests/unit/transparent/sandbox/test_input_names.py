@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import py_compile
 import random
 import time
 from pathlib import Path
@@ -191,3 +192,20 @@ def test_only_directories_that_are_really_in_use_have_another_owner(path, owner,
     monkeypatch.setenv("HF_HUB_CACHE", "/volume/hub")
     monkeypatch.setenv("TRITON_CACHE_DIR", "/volume/compiled")
     assert owner_of(path, "/usr/share/job") is owner
+
+
+@pytest.mark.slow
+def test_bytecode_that_the_first_import_renews_is_no_changed_input(any_site):  # noqa: F811
+    module = any_site.cwd / "edited.py"
+    module.write_text("VALUE = 1")
+    py_compile.compile(str(module))
+    module.write_text("VALUE = 200")
+    time.sleep(0.02)  # file times are coarse
+    setup = """
+        sys.dont_write_bytecode = False
+        sys.path.insert(0, os.getcwd())
+        from edited import VALUE as result
+    """
+    assert run(any_site, RANK, setup) == 200
+    assert run(any_site, WARM_UP, setup) == (200, [])
+    assert not any(listed(any_site))
