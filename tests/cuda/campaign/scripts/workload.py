@@ -18,7 +18,7 @@ from tests.cuda.campaign import forms
 from tests.cuda.campaign.plan import STEPS_PER_EPOCH
 
 FOLDER = Path(os.environ["TEST_CAMPAIGN"])
-WIDTH = 16
+WIDTH = int(os.environ.get("TEST_WIDTH", "16"))
 BATCH_SIZE = 2
 MAX_STEPS = 3000
 PAUSE_S = 1.0  # in each step until the last is known, which leaves the cores to the spares
