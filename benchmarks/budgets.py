@@ -113,6 +113,7 @@ BUDGETS = {
         Budget("zero_traffic_ratio", 2, "Mirror traffic of ZeRO-2, relative to its gradient shard", RATIO, tolerance=1.1),
         Budget("mirror_local_ratio", 0.7, "Mirror rate on one node, relative to a plain copy", RATIO, at_least=True, tolerance=1.3),
         Budget("mirror_remote_ratio", 0.8, "Mirror rate between nodes, relative to plain TCP", RATIO, at_least=True, tolerance=1.3),
+        Budget("slow_link_step_ratio", 1.10, "Steady step on a link that is too slow for mirrors, relative to torchrun", RATIO, tolerance=1.15),
         Budget("local_fetch_ratio", 0.5, "Rebuild rate on one node, relative to a plain copy", RATIO, at_least=True, tolerance=1.3),
     ),
     "replica_check": (

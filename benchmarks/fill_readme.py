@@ -85,6 +85,7 @@ TABLES = {
         "Large shard between nodes: rate, and relative to plain TCP": "{mirror_remote_gb_per_s:.1f} GB/s, {mirror_remote_ratio:.2f}",
         "Large shard rebuilt on one node, without the updates: rate, and relative to a plain copy": "{local_fetch_gb_per_s:.1f} GB/s, {local_fetch_ratio:.2f}",
         "Large shard: step time if gradients leave during backward, relative to leaving at the barrier": "{early_send_ratio:.2f}",
+        "Slow link: torchrun's step; relative to it before the mirrors move, and after": "{slow_link_step_s:.2f} s; {slow_link_early_ratio:.2f}, {slow_link_step_ratio:.2f}",
         "Committed steps lost": "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
         "Jobs bit-identical to plain FSDP2": "{identical_runs:.0f} of {runs:.0f}",
     },

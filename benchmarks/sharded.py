@@ -8,7 +8,7 @@ Two more jobs, with a hot spare on a third node, lose workers and whole nodes at
 Keepstep job is compared with plain FSDP2: each rank's loss at each step, and its final shard.
 
 A last job, in transparent mode, counts what the mirrors of DeepSpeed's ZeRO-2 receive. The rates of a large shard
-come from `support/mirror_rates.py` and `support/local_fetch.py`.
+come from `support/mirror_rates.py` and `support/local_fetch.py`, and the step on a slow link from `support/slow_link.py`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from benchmarks.support.local_fetch import local_fetch
 from benchmarks.support.mirror_rates import mirror_rates
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
+from benchmarks.support.slow_link import slow_link
 from keepstep.client.step_reports import kill_to_next_new_step_s, recomputation
 from keepstep.tools.local_job import JobFailed
 from tests.support.cluster import Cluster, Node, Process
@@ -291,6 +292,7 @@ def main(options: Options) -> None:
                 folder / "zero", QUICK_ZERO_WIDTH if options.quick else ZERO_WIDTH
             ),
         }
+        figures |= slow_link(folder, quick=options.quick)
     figures |= mirror_rates(quick=options.quick)
     figures |= local_fetch(quick=options.quick)
     print(table(("figure", "value"), list(figures.items())))
