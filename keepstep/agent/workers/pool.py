@@ -341,7 +341,7 @@ class NodeWorkers:
             warn_of_cold_start(number, f"there is no room for another {memory_bytes >> 20} MiB per rank")
             return
         spec = replace(spec, world_size=worker.world_size)
-        placement = replace(worker.placement, rank=None, bootstrap="spare")
+        placement = replace(worker.placement, rank=None, bootstrap="spare", finds_saves=False, must_load=None)
         self._prestarting[worker.slot] = asyncio.create_task(self._prestart(worker, spec, placement))
         self._track(self._prestarting[worker.slot])
 
