@@ -205,7 +205,11 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     return figures
 
 
-SEPARATE_FIGURES = {"trainer_recovery_steps": trainer_recovery, "recovery_over_start": recovery_points}
+SEPARATE_FIGURES = {
+    "trainer_recovery_steps": trainer_recovery,
+    "recovery_over_start": recovery_points,
+    "sharded_recovery_ratio": sharded_recovery,
+}
 
 
 def main(options: Options, only: str | None) -> None:
@@ -233,8 +237,7 @@ def main(options: Options, only: str | None) -> None:
             figures |= gpt_steps(folder, size, length)
         if not options.quick:
             figures |= commit_cpu(folder) | drill_cpu(folder) | history_cpu(folder)
-            for measure in SEPARATE_FIGURES.values():
-                figures |= measure(folder, quick=False)
+            figures |= trainer_recovery(folder, quick=False) | recovery_points(folder, quick=False)
         figures |= sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)

@@ -90,7 +90,7 @@ def _settle(job: SteppedJob, size: ShardedSize) -> None:
             continue
         status = job.status()
         has_spare = any(worker["state"] == "warm" for worker in status["workers"])
-        if has_spare and (status["verification"]["verified"] or not size.drills):
+        if has_spare and (status["verification"]["drills_passed"] or not size.drills):
             return
         job.advance()
     raise SystemExit(
