@@ -169,7 +169,8 @@ def _leave_network(state: JobState, now_s: float) -> None:
         if not locality.unproven or slowest.step_s > locality.network_step_s:
             locality.network_step_s = slowest.step_s
             locality.delay_percent = slowest.delay_percent
-        locality.unproven.update(ranks)
+        # Steps do not wait for a failed mirror, so its move restores the coverage and may save no time.
+        locality.unproven.update(rank for rank in ranks if not locality.slow[rank].failure)
     cause = _delay_clause(state, slowest) if slowest.step_s else f"{slowest.node}: {slowest.reason}"
     if not locality.returning.isdisjoint(ranks):  # the retry has failed, so start no further moves
         ranks += _refused_moves(state) & locality.returning

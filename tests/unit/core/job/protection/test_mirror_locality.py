@@ -232,3 +232,8 @@ def test_mirrors_are_local_from_the_start_after_a_rollback() -> None:
     job.start_ranks().find(stored(6, world_size=3)).begin()
     assert job.generation.checkpoint
     assert job.local == job.ranks
+
+
+def test_mirror_that_missed_its_deadlines_stays_local_without_faster_steps() -> None:
+    job = ShardedJob().report([0], covered_on={0: ""}, failure="unreachable", **SLOW).report([1], **SLOW)
+    assert job.report([0, 1], step_s=4.0).local == [0]
