@@ -251,6 +251,11 @@ def _watch_moves(state: JobState, now_s: float) -> None:
     elif (ranks := sorted(refused & locality.returning)) and not _why_no_rollback(state):
         mirror = mirrors.by_rank[ranks[0]]
         _keep_local(state, ranks, f"{mirror.node}: {mirror.reason}", now_s)
+    elif ranks:  # no checkpoint limits the cost of a lost host, so other nodes are asked
+        for rank in ranks:
+            mirror = mirrors.by_rank[rank]
+            mirrors.put(rank, replace(mirror, refused_by=(*mirror.refused_by, mirror.node)))
+        _reassign(state, ranks)
 
 
 def _refused_moves(state: JobState) -> set[int]:

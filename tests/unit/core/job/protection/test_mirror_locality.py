@@ -237,3 +237,11 @@ def test_mirrors_are_local_from_the_start_after_a_rollback() -> None:
 def test_mirror_that_missed_its_deadlines_stays_local_without_faster_steps() -> None:
     job = ShardedJob().report([0], covered_on={0: ""}, failure="unreachable", **SLOW).report([1], **SLOW)
     assert job.report([0, 1], step_s=4.0).local == [0]
+
+
+def test_refused_return_tries_another_node_while_saves_fail() -> None:
+    job = ShardedJob().move()
+    own = job.assigned
+    full = job.fail_save().fail_save().fail_save().assigned[0]
+    job.report([1, 2]).report([0], covered_on=own, failure="refused")
+    assert job.run(20).assigned[0] not in (full, own[0])
