@@ -195,7 +195,8 @@ def _return_to_network(state: JobState, ranks: Collection[int], why: str) -> Non
     locality = state.mirrors.locality
     ranks = sorted(ranks)
     locality.local.difference_update(ranks)
-    locality.returning.update(ranks)
+    assigned = state.mirrors.assigned()  # a mirror that does not move is not measured again
+    locality.returning.update(rank for rank in ranks if assigned.get(rank) == state.node_of_rank(rank))
     locality.retries += 1
     locality.end_comparison()
     _reassign(state, ranks)

@@ -235,6 +235,8 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
         known = mirrors.by_rank.get(rank)
         mirror = known or MirrorState()
         node = _choose_node(state, rank, mirror, picker, now_s)
+        if node == _node_of(state, rank):
+            mirrors.locality.returning.discard(rank)  # no other node takes it
         if node and node != mirror.node:
             mirror = replace(mirror, node=node, failure="", reason="")
         elif not node and (mirror.node or known is None):

@@ -245,3 +245,16 @@ def test_refused_return_tries_another_node_while_saves_fail() -> None:
     full = job.fail_save().fail_save().fail_save().assigned[0]
     job.report([1, 2]).report([0], covered_on=own, failure="refused")
     assert job.run(20).assigned[0] not in (full, own[0])
+
+
+@pytest.mark.parametrize("obstacle", ["unsupported", "own node", "other nodes"])
+def test_retry_does_not_wait_for_a_mirror_that_cannot_return(obstacle: str) -> None:
+    job = ShardedJob().move()
+    if obstacle == "other nodes":
+        mirrors = job.state.mirrors
+        mirrors.put(0, replace(mirrors.by_rank[0], refused_by=("node1", "node2")))
+    else:
+        job.report([0], covered_on={0: ""}, failure="refused" if obstacle == "own node" else obstacle)
+    job.run(6000).report([1, 2], step_s=1.0)
+    job.begin_save(job.step)
+    assert 1 not in job.run(100).report([1], **SLOW).local, "a save explains a delay, except in a retry"
