@@ -496,6 +496,7 @@ class JobState:
         self.resize.first_worker = self.members.next_number
         self.resize.short_since_s = self.resize.larger = self.resize.save = None
         self.forget_shards()
+        self.mirrors.locality.end_comparison()  # the size changes the step time too
         self.verification.unrestorable, self.verification.cached = {}, {}
         self.moves.by_rank = {}
         self.moves.pending = False

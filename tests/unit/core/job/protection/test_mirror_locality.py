@@ -258,3 +258,10 @@ def test_retry_does_not_wait_for_a_mirror_that_cannot_return(obstacle: str) -> N
     job.run(6000).report([1, 2], step_s=1.0)
     job.begin_save(job.step)
     assert 1 not in job.run(100).report([1], **SLOW).local, "a save explains a delay, except in a retry"
+
+
+def test_steps_are_not_compared_across_a_resize() -> None:
+    state = ShardedJob().report(**SLOW).state
+    state.set_world_size(2)
+    assert state.mirrors.locality.local == {0, 1}
+    assert not state.mirrors.locality.unproven
