@@ -32,6 +32,7 @@ class BandwidthResults:
         good: Nodes whose last measurement passed.
         reference: The sender and receiver of a pending measurement between nodes with ranks.
         reference_bytes_per_s: The result of the last such measurement, or 0.
+        awaiting_reference: The slow nodes that are measured again after the pending one.
     """
 
     slow: dict[str, list[str]] = field(default_factory=dict)
@@ -39,6 +40,7 @@ class BandwidthResults:
     good: set[str] = field(default_factory=set)
     reference: tuple[str, str] | None = None
     reference_bytes_per_s: int = 0
+    awaiting_reference: set[str] = field(default_factory=set)
 
     def forget(self, node: str) -> None:
         """Discard a lost node's results, so that it is measured again if it rejoins."""

@@ -94,8 +94,9 @@ def link_measured(state: JobState, event: LinkMeasured, now_s: float) -> None:
     if (event.node, event.to) == links.reference:
         links.reference = None
         links.reference_bytes_per_s = event.bytes_per_s
-        for node in sorted(links.slow):
+        for node in sorted(links.awaiting_reference & links.slow.keys()):
             _measure(state, node, now_s, again=True)
+        links.awaiting_reference.clear()
         return
     minimum = state.config.min_link_bytes_per_s
     if event.node in links.slow and links.reference_bytes_per_s:
@@ -125,13 +126,15 @@ def _measure_after_slow_result(state: JobState, node: str, now_s: float) -> None
     """Measure the reference link, or the node's own again if the job has no other."""
     links = state.spare_pool.links
     if links.reference is not None:
-        return  # its result has all slow nodes measured again
+        links.awaiting_reference.add(node)
+        return
     others = sorted(state.member_nodes() - {node} - state.node_health.suspected)
     if len(others) < 2:
         links.reference_bytes_per_s = 0
         _measure(state, node, now_s, again=True)
         return
     links.reference = (others[0], others[1])
+    links.awaiting_reference.add(node)
     state.actions.append(MeasureLink(node=others[0], to=others[1]))
 
 

@@ -333,3 +333,16 @@ def test_gpu_that_is_busy_after_an_abort_is_only_suspected():
     assert settle(job) == MOVED
     wait(job, PROBATION_S)
     assert not has_penalty(job)
+
+
+def test_measurements_of_several_slow_spares_come_to_an_end():
+    job = running("abst")
+    pending = [MeasureLink(node=node, to="a") for node in "st"]
+    measured = []
+    while pending and len(measured) < 50:
+        link = min(pending, key=lambda link: link.node != "a")  # the ranks' link answers first
+        pending.remove(link)
+        measured.append(link.node)
+        pending += of(MeasureLink, job.send(LinkMeasured(node=link.node, to=link.to, bytes_per_s=1_000_000)))
+    assert (measured.count("s"), measured.count("t")) == (2, 2)
+    assert job.machine.state.spare_pool.links.good == {"s", "t"}
