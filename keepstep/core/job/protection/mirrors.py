@@ -234,6 +234,9 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
     for rank in sorted(wanted):
         known = mirrors.by_rank.get(rank)
         mirror = known or MirrorState()
+        awaits_room = mirror.failure == "refused" and mirror.node not in mirror.refused_by
+        if awaits_room and mirror.covered_on in state.moves.evacuated:  # the refusal came before the drain
+            mirror = replace(mirror, refused_by=(*mirror.refused_by, mirror.node))
         node = _choose_node(state, rank, mirror, picker, now_s)
         if node == _node_of(state, rank):
             mirrors.locality.returning.discard(rank)  # no other node takes it

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.client.views.status import _local_mirror_lines
 from keepstep.core.actions import Announce, Persist, SaveCheckpoint
-from keepstep.core.events import AgentJoined, MirrorChanged, StateDescribed
+from keepstep.core.events import AgentJoined, LeaveAnnounced, MirrorChanged, StateDescribed
 from keepstep.core.job.machine import JobMachine
 from tests.unit.core.checkpointing_job import SPEC, CheckpointingJob, stored
 from tests.unit.core.harness import of, report_failure, report_plan
@@ -265,3 +265,12 @@ def test_steps_are_not_compared_across_a_resize() -> None:
     state.set_world_size(2)
     assert state.mirrors.locality.local == {0, 1}
     assert not state.mirrors.locality.unproven
+
+
+def test_mirror_stops_waiting_for_room_when_its_node_shuts_down() -> None:
+    job = ShardedJob().move()
+    own = job.assigned
+    job.await_retry()
+    full = job.report([0], covered_on=own, failure="refused").assigned[0]
+    job.send(LeaveAnnounced(node=own[0], reason="SIGTERM"))
+    assert job.run(4).assigned[0] not in (full, own[0])
