@@ -71,6 +71,8 @@ def why_no_script_restart(state: JobState, now_s: float) -> str | None:
         return f"as under torchrun, {NEEDS_FLAG}"
     if _may_be_scripts_failure(state):
         return f"the script may be the cause, so {NEEDS_FLAG}"
+    if any(worker.status == 0 for worker in _rank_workers(state).values()):
+        return f"a rank has finished the script, whose results may be written, so {NEEDS_FLAG}"
     if (count := _recent_restarts(state, now_s)) >= config.max_restarts:
         return f"the script was restarted {count} times without {_HEALTHY_PERIOD}. To allow more, pass --max-restarts"
     return None

@@ -238,3 +238,12 @@ def test_restart_never_continues_in_ranks_that_cannot_check_it():
     job.advance_time(5)
     job.send(ModeChosen(worker=restarted(job)[0].worker, mode="transparent"))
     assert "without Keepstep's code" in end_reason(job)
+
+
+@pytest.mark.parametrize("finished", [0, 1])
+def test_script_that_a_rank_has_finished_is_not_restarted(finished):
+    job = without_transparent_mode()
+    job.die(finished, status=0)
+    job.die(1 - finished)
+    job.advance_time(60)
+    assert "a rank has finished the script" in str(end_reason(job))
