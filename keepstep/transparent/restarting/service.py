@@ -83,8 +83,16 @@ class RestartEvidence:
             import torch
             from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+            def notify() -> None:
+                self.before_update()
+
+            # A graph break is an error with `fullgraph=True`. Rank 0 needs only one call, which tracing can make.
+            untraced: Any = (
+                torch.compiler.assume_constant_result if self._rank == "0" else torch.compiler.disable
+            )
+            hook = untraced(notify)
             # The hook stays, because PyTorch iterates over the hooks while it runs.
-            register_optimizer_step_pre_hook(torch.compiler.disable(lambda *_: self.before_update()))
+            register_optimizer_step_pre_hook(lambda *_: hook())
 
     def before_update(self, *, is_commit_point: bool = True) -> None:
         """End the setup. It never returns if a restarted script has not loaded its newest checkpoint."""

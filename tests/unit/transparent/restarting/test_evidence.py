@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
-from keepstep.transparent.restarting import guard, lookups
+from keepstep.transparent.restarting import guard, lookups, service
 
 SINCE_NS = 100 * 10**9
 
@@ -200,3 +201,30 @@ def test_node_without_a_complete_checkpoint_is_rejected():
     save("out/last.pt", torn=True)
     with guarded() as active, pytest.raises(RejectedError, match="no complete checkpoint"):
         active.require_visible_checkpoint()
+
+
+@pytest.fixture
+def evidence(monkeypatch):
+    """Yield the evidence of rank 0 during its setup. It polls for no save."""
+    monkeypatch.setattr(service.RestartEvidence, "_await_save", lambda *_: None)
+    watching = service.RestartEvidence()
+    watching._rank = "0"
+    watching.after_torch_import()
+    yield watching
+    watching.before_update()
+
+
+def test_watching_updates_breaks_no_graph(evidence):
+    class Increment(torch.optim.Optimizer):
+        def step(self):
+            weight.add_(1)
+
+    weight = torch.zeros(1)
+    optimizer = Increment([weight], {})
+    evidence.watch_updates()
+    try:
+        torch.compile(optimizer.step, fullgraph=True, backend="eager")()
+    finally:
+        _global_optimizer_pre_hooks.popitem()
+    assert weight.item() == 1
+    assert evidence._lookups is None
