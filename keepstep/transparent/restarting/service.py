@@ -30,6 +30,8 @@ MAX_POLL_S = 30.0
 _END_WAIT_S = 60.0
 # Another rank may pass its first update while rank 0 is being stopped, but not the collectives of its next step.
 _GUARDED_UPDATES = 2
+# In these, torch.distributed.checkpoint and DeepSpeed step only to create the state that they then load into.
+_EMPTY_UPDATES = ("_init_optim_state", "initialize_optimizer_states")
 
 
 class RestartEvidence:
@@ -100,10 +102,7 @@ class RestartEvidence:
         lookups = self._lookups
         if guard is None and lookups is None:
             return
-        # torch.distributed.checkpoint makes an empty update, and then loads into the state that this has created.
-        if any(
-            frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(sys._getframe())
-        ):
+        if any(frame.f_code.co_name in _EMPTY_UPDATES for frame, _ in traceback.walk_stack(sys._getframe())):
             return
         self._updates += 1
         if guard is not None and self._updates == 1:

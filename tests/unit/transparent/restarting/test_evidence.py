@@ -228,3 +228,11 @@ def test_watching_updates_breaks_no_graph(evidence):
         _global_optimizer_pre_hooks.popitem()
     assert weight.item() == 1
     assert evidence._lookups is None
+
+
+def test_deepspeeds_empty_update_does_not_end_the_setup(evidence):
+    def initialize_optimizer_states():
+        evidence.before_update()
+
+    initialize_optimizer_states()
+    assert evidence._lookups is not None
