@@ -32,7 +32,7 @@ _SYSTEM_FILE = re.compile(r"^/(etc|usr|var|run)/|/\.[^/]+/")
 # These read on behalf of their caller.
 _INTERMEDIARIES = re.compile(
     r"os|posixpath|_?collections.abc|pathlib.*|codecs"
-    r"|keepstep\..*\.(patches|input_recorder|setup_recorder|rank_environment)"
+    r"|keepstep\..*\.(patches|input_recorder|setup_recorder|rank_environment|restarting\.guard)"
 )
 _SETTINGS_LIBRARIES = frozenset(
     """click configargparse decouple dotenv draccus dynaconf environs gin hydra jsonargparse omegaconf pydantic_settings

@@ -15,6 +15,7 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
 from keepstep.transparent.restarting import guard, lookups, service
+from keepstep.worker.process.input_recorder import InputRecorder
 
 SINCE_NS = 100 * 10**9
 
@@ -236,3 +237,15 @@ def test_deepspeeds_empty_update_does_not_end_the_setup(evidence):
 
     initialize_optimizer_states()
     assert evidence._lookups is not None
+
+
+def test_guard_does_not_hide_the_reader_of_a_configuration():
+    Path("config.yaml").write_text("rate: 1")
+    recorded = []
+    for context in (contextlib.nullcontext, guarded):
+        recorder = InputRecorder([])
+        recorder.start()
+        with context():
+            Path("config.yaml").read_text()
+        recorded.append(list(recorder.finish().files))
+    assert recorded == [["config.yaml"]] * 2
