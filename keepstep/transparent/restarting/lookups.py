@@ -145,10 +145,12 @@ class SetupLookups(FileListener):
         if not stat.S_ISREG(found.st_mode) or found.st_size > _MAX_POINTER_BYTES:
             return None
         # A file such as DeepSpeed's `latest` holds the name or the step of a checkpoint beside it.
-        with files.open(path, errors="replace") as file:
-            named = _integers(file.read())
+        with files.open(path, encoding="utf-8-sig", errors="replace") as file:
+            text = file.read().strip()
+        numbers = _integers(text)
         for name in posix.listdir(folder):
-            if named & _integers(name) and any(saved_files(os.path.join(folder, name), since_ns)):
+            is_named = name in text.split("/") or numbers & _integers(name)
+            if is_named and any(saved_files(os.path.join(folder, name), since_ns)):
                 return folder
         return None
 

@@ -249,3 +249,14 @@ def test_guard_does_not_hide_the_reader_of_a_configuration():
             Path("config.yaml").read_text()
         recorded.append(list(recorder.finish().files))
     assert recorded == [["config.yaml"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("text", "counts"),
+    [("saves", True), ("\ufeffsaves/last.pt\r\n", True), ("", False), ("..", False), ("sa\0ves", False)],
+)
+def test_pointer_needs_no_number(text, counts):
+    noted = lookups_of(lambda: os.path.isfile("out/latest"))
+    save("out/saves/last.pt")
+    Path("out/latest").write_bytes(text.encode())
+    assert (noted.find_saves(SINCE_NS) is not None) == counts
