@@ -138,14 +138,16 @@ class RestartEvidence:
 
     def _await_save(self, lookups: SetupLookups, since_ns: int) -> None:
         interval_s = MIN_POLL_S
-        search_s = 0.0
+        pause_s = 0.0
         folder = None
         while folder is None:
-            clock.sleep(max(interval_s, 100 * search_s))  # so that searching takes at most 1% of a core
+            clock.sleep(max(interval_s, pause_s))
             interval_s = min(MAX_POLL_S, 1.05 * interval_s)
-            began_s = time.thread_time()
+            began_s = clock.running_s()
+            began_cpu_s = time.thread_time()
             folder = lookups.find_saves(since_ns)
-            search_s = time.thread_time() - began_s
+            # Searching may take 1% of a core, and keep shared storage busy for a tenth of the time.
+            pause_s = max(100 * (time.thread_time() - began_cpu_s), 10 * (clock.running_s() - began_s))
         if folder == _printable(folder):  # messages hold only UTF-8
             self._report(
                 ScriptSaveFound(worker=self._worker, saves=ScriptSaves(folder=folder, since_ns=since_ns))

@@ -3,10 +3,12 @@
 import contextlib
 import glob
 import importlib.machinery
+import itertools
 import os
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -260,3 +262,14 @@ def test_pointer_needs_no_number(text, counts):
     save("out/saves/last.pt")
     Path("out/latest").write_bytes(text.encode())
     assert (noted.find_saves(SINCE_NS) is not None) == counts
+
+
+def test_search_that_waits_for_storage_is_rarely_repeated(monkeypatch):
+    pauses_s = []
+    clock = SimpleNamespace(sleep=pauses_s.append, running_s=itertools.count(step=4).__next__)
+    monkeypatch.setattr(service, "clock", clock)
+    results = iter([None, "/out"])
+    watching = service.RestartEvidence()
+    watching.send = lambda event: None
+    watching._await_save(SimpleNamespace(find_saves=lambda since_ns: next(results)), SINCE_NS)
+    assert pauses_s[1] >= 40
