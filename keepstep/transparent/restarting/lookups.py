@@ -17,7 +17,11 @@ from typing import Any, NamedTuple
 from keepstep.inputs.code_origin import CodeOrigin, library_folders, origin_by_name
 from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import places
-from keepstep.transparent.sandbox.inputs.start_checkpoints import holds_training_state, is_complete_file
+from keepstep.transparent.sandbox.inputs.start_checkpoints import (
+    has_checkpoint_name,
+    holds_training_state,
+    is_complete_file,
+)
 from keepstep.transparent.sandbox.originals import files, posix
 from keepstep.worker.process.setup_recorder import SetupListener, SetupRecorder
 
@@ -115,11 +119,16 @@ class SetupLookups(FileListener):
         if path in self._lookups:
             if use is not _Use.LISTED:
                 return
-        elif len(self._lookups) >= MAX_LOOKUPS or self._counts[folder] >= MAX_LOOKUPS_PER_DIRECTORY:
+        elif self._counts[folder] >= MAX_LOOKUPS_PER_DIRECTORY or not self._has_room_for(path):
             return
         if (caller := _caller(ignored=_OTHER_FUNCTIONS)) is not None and not places.is_shared_with_job(path):
             self._counts[folder] += path not in self._lookups
             self._lookups[path] = _Lookup(use, caller)
+
+    def _has_room_for(self, path: str) -> bool:
+        """A setup usually scans its data before it looks for a checkpoint, so such names have a reserve."""
+        count = len(self._lookups)
+        return count < MAX_LOOKUPS or (count < 2 * MAX_LOOKUPS and has_checkpoint_name(path))
 
     def is_empty(self) -> bool:
         return not self._lookups

@@ -273,3 +273,11 @@ def test_search_that_waits_for_storage_is_rarely_repeated(monkeypatch):
     watching.send = lambda event: None
     watching._await_save(SimpleNamespace(find_saves=lambda since_ns: next(results)), SINCE_NS)
     assert pauses_s[1] >= 40
+
+
+def test_many_data_directories_leave_room_for_a_checkpoints_name(monkeypatch):
+    monkeypatch.setattr(lookups, "MAX_LOOKUPS", 5)
+    names = [*(f"data/{number}/image" for number in range(20)), "out/last.pt"]
+    noted = lookups_of(lambda: list(map(os.path.exists, names)))
+    save("out/last.pt")
+    assert noted.find_saves(SINCE_NS)
