@@ -217,10 +217,10 @@ class RestartGuard(FileListener):
             return
         if paths.within(self._folder, path):
             self.require_loaded(f"remove {path}")
-        if found.st_mtime_ns >= self._started_ns:
-            return  # this restart has written it
+        # The storage's clock may be ahead of this node's, so no checkpoint is given up on the strength of its time.
+        is_from_this_restart = found.st_mtime_ns >= self._started_ns
         is_checkpoint = paths.within(path, self._folder) and any(saved_files(path, self._saves.since_ns))
-        if is_checkpoint or not self._keep_copy(path, found):
+        if is_checkpoint or not (is_from_this_restart or self._keep_copy(path, found)):
             self.require_loaded(f"replace or remove {path}")
 
     def _keep_copy(self, path: str, found: os.stat_result) -> bool:

@@ -7,6 +7,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -174,6 +175,12 @@ def test_checkpoint_can_be_changed_only_after_it_is_loaded(change):
             change()
         load("out/last.pt")
         change()
+
+
+def test_checkpoint_is_guarded_if_the_storages_clock_is_ahead():
+    save("out/last.pt", time.time() + 3600)
+    with guarded(), pytest.raises(RejectedError):
+        os.remove("out/last.pt")
 
 
 def test_truncated_log_is_copied_within_the_limit(tmp_path, monkeypatch):
