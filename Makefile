@@ -23,6 +23,7 @@ LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py 
 	test_stub_nccl.py::test_blocking_and_errors test_stub_graphs.py::test_captured_collectives \
 	test_graphs.py::test_graph_with_collectives_trains_and_exits_as_under_torchrun \
 	test_graphs.py::test_captured_two_way_exchange_stays_grouped \
+	test_graphs.py::test_first_collective_after_a_barrier_can_be_captured \
 	test_collective_programs.py::test_tracers_operators_and_rejected_calls \
 	test_collective_programs.py::test_job_with_kills test_collective_programs.py::test_unprotected_job \
 	test_nccl_setup.py::test_job_that_takes_a_communicator_trains_unprotected \

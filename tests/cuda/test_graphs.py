@@ -80,6 +80,23 @@ def test_captured_two_way_exchange_stays_grouped(stub: Lane) -> None:
     assert job.status == 0, job.output
 
 
+def capture_the_first_collective_of_a_group() -> None:
+    start_ddp()
+    group = dist.new_group()
+    dist.barrier(group)
+    value = torch.ones(1, device="cuda")
+    with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+        dist.all_reduce(value, group=group, async_op=True).wait()
+    graph.replay()
+    dist.all_reduce(value, group=group)
+    assert value.item() == 4
+
+
+def test_first_collective_after_a_barrier_can_be_captured(stub: Lane) -> None:
+    job = stub.run(capture_the_first_collective_of_a_group)
+    assert job.status == 0, job.output
+
+
 _graphs: list[torch.cuda.CUDAGraph] = []
 
 

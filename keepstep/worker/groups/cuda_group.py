@@ -202,7 +202,8 @@ class NcclGroup:
     def communicator_handle(self) -> int:
         """Create the communicator of all ranks, and return NCCL's handle once it is idle."""
         self.create_communicator()
-        self._setup_calls[-1].work.wait()
+        if self._setup_calls:  # a capture creates the communicator without them
+            self._setup_calls[-1].work.wait()
         if not hasattr(self.backend, "_comm_ptr"):
             raise UsageError(
                 f"_comm_ptr(): PyTorch {torch.__version__} does not give out NCCL's communicator"

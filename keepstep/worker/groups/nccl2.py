@@ -29,6 +29,7 @@ from keepstep.worker.groups.backend_names import NcclRequest
 from keepstep.worker.groups.cuda_group import CommunicatorSetupError, Meet, NcclCall, NcclGroup
 from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, DeviceWork
 from keepstep.worker.groups.late_gloo import LateGlooGroup
+from keepstep.worker.process.cuda_graphs import relaxed_capture_mode
 from keepstep.worker.process.devices import without_error_handling
 from keepstep.worker.process.error_origin import describe_setup_failure
 
@@ -96,7 +97,17 @@ class Nccl2Group(NcclGroup):
         return options
 
     def _prepare_capture(self) -> None:
-        self.create_communicator()
+        """Create the communicator without the send of `create_communicator`, which would enter the graph.
+
+        Under torchrun it may exist already, since a barrier creates it there.
+        """
+        if self.backend is not None:
+            return
+        self._rendezvous([("communicator", self.gloo.size())])
+        with self._launching, relaxed_capture_mode():
+            self._fabric.check()
+            if self.backend is None:
+                self._create_shared_backend()
 
     def _enqueue_calls(self, calls: list[NcclCall], *, grouped: bool) -> Any:
         if self._uses_pair_communicator(calls[0], grouped):

@@ -56,8 +56,24 @@ def tolerate_graph_capture() -> None:
     which reports the script's own mistakes.
     """
     if torch.cuda.is_initialized() and threading.current_thread() is not threading.main_thread():
-        with contextlib.suppress(OSError, AttributeError):
-            _driver().cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+        _exchange_capture_mode(_CAPTURE_MODE_RELAXED)
+
+
+@contextlib.contextmanager
+def relaxed_capture_mode() -> Iterator[None]:
+    """Let the queries and allocations of a block leave this thread's own capture valid."""
+    previous = _exchange_capture_mode(_CAPTURE_MODE_RELAXED)
+    try:
+        yield
+    finally:
+        _exchange_capture_mode(previous)
+
+
+def _exchange_capture_mode(mode: int) -> int:
+    exchanged = ctypes.c_int(mode)
+    with contextlib.suppress(OSError, AttributeError):
+        _driver().cuThreadExchangeStreamCaptureMode(ctypes.byref(exchanged))
+    return exchanged.value
 
 
 @functools.cache
