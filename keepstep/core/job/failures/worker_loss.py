@@ -30,6 +30,7 @@ from keepstep.core.state.lifecycle import JobPhase, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.recovery import FailureReport
 from keepstep.exit_codes import (
+    EXIT_CHECK_FAILED,
     EXIT_GPU_BUSY,
     EXIT_OUTDATED,
     EXIT_PEER_LOST,
@@ -95,6 +96,10 @@ def process_lost(
             state.transparent and worker.number in state.recovery.in_place
         ):
             exited_to_restart(state, worker, now_s)
+        elif status == EXIT_CHECK_FAILED and state.script_restarts.is_checking:
+            # The failure that has caused this restart may have given no sign of a broken GPU.
+            count_slot_failure(state, worker, now_s, conclusive=True)
+            member_lost(state, worker, "hardware", "failed the check of its device", now_s, first_evidence_s)
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
         elif not worker.finished and not state.transparent:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from keepstep.core.detection.rule import Symptom
 from keepstep.core.job.protection.placement import group_of, initial_groups, node_preference
 from keepstep.core.job.protection.restart_budget import count_worker_start, may_start_worker, renew_budget
+from keepstep.core.job.protection.self_checks import protection
 from keepstep.core.job.scheduling.backfill import reclaim_slot
 from keepstep.core.job.scheduling.probation import begin_probation
 from keepstep.core.policy.rules import PROBATION_S
@@ -65,7 +66,9 @@ def count_slot_failure(
     avoided only for a probation.
     """
     previous, at_s = state.node_groups.last_failure.get((worker.node, worker.slot), (-1, -math.inf))
-    if worker.number <= previous or not state.members.whole_nodes:
+    # An unprotected job may never have described its state, from which the controller learns that it uses GPUs.
+    may_restart_all = state.transparent and (state.script_restarts.is_checking or not protection(state).on)
+    if worker.number <= previous or not (state.members.whole_nodes or may_restart_all):
         return
     repeated = now_s < at_s + FAILURE_MEMORY_S
     avoid = proven and (conclusive or repeated)

@@ -19,6 +19,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.types import ScriptSaves
+from keepstep.exit_codes import EXIT_CHECK_FAILED
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
     after_controller_restart,
@@ -69,7 +70,6 @@ def on_nodes(names, **config):
     job = Job(JobMachine(JobConfig(world_size=4, ranks_per_node=2, nodes=2, spares=0, **options)))
     for name in names:
         job.send(AgentJoined(node=name, slots=2))
-    job.machine.state.members.keep_nodes_whole()
     for worker in range(4):
         job.send(ModeChosen(worker=worker, mode="transparent"))
         job.send(WorkerIdle(worker=worker, readiness="warm"))
@@ -199,6 +199,15 @@ def test_new_controller_keeps_the_evidence_and_the_check():
 def test_restart_leaves_the_node_of_a_failed_gpu():
     job = on_nodes("abc")
     raise_in(job, 1, "CUDA error: uncorrectable ECC", hardware=True)
+    job.advance_time(1)
+    assert [start.node for start in restarted(job)] == list("bbcc")
+
+
+def test_gpu_that_fails_its_check_after_the_restart_is_left_too():
+    job = on_nodes("abc")
+    kill_rank(job, 1)
+    assert [start.node for start in restarted(job)] == list("aabb")
+    job.die(job.generation.ranks[1], status=EXIT_CHECK_FAILED)
     job.advance_time(1)
     assert [start.node for start in restarted(job)] == list("bbcc")
 
