@@ -189,9 +189,14 @@ class Rehearsal:
         self._wait_until(lambda: self._status()["verification"]["verified"])
 
     def _train_until_protected(self) -> None:
-        while not self._status()["protection"]["on"]:
+        while not self._is_protected():
             self._fabric.run_step()
             self._fabric.await_ranks()
+
+    def _is_protected(self) -> bool:
+        """Unlike a real rank, a simulated one does not turn protection off while it lacks a mirror."""
+        status = self._status()
+        return status["protection"]["on"] and status["mirrors"]["covered"] == self._ranks
 
     def _lose_node(self) -> RehearsalResult:
         before = self._fabric.await_ranks()
