@@ -47,12 +47,17 @@ def mirror_nodes(state: JobState, rank: int, covered_on: Mapping[int, str] | Non
     return found
 
 
+def writer_node(state: JobState, rank: int) -> str:
+    """Return the node of the worker that writes a rank's mirror or last did, or "" if that is unknown."""
+    writers = state.mirrors.ranks_seen or (state.newest.ranks if state.newest else ())
+    worker = state.members.workers.get(writers[rank]) if writers else None
+    return "" if worker is None else worker.node
+
+
 def has_local_mirror(state: JobState, rank: int) -> bool:
     """Return whether the mirror that covers a rank is on the node that runs it, or last ran it."""
     mirror = state.mirrors.by_rank.get(rank)
-    writers = state.mirrors.ranks_seen or (state.newest.ranks if state.newest else ())
-    worker = state.members.workers.get(writers[rank]) if mirror and writers else None
-    return mirror is not None and worker is not None and mirror.covered_on == worker.node
+    return mirror is not None and bool(mirror.covered_on) and mirror.covered_on == writer_node(state, rank)
 
 
 def agents_hold_all_ranks(state: JobState) -> bool:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import chain, islice
 
 from keepstep.core.events import AgentJoined, MirrorChanged
+from keepstep.core.job.protection.copies import writer_node
 from keepstep.core.job.protection.mirror_locality import advance_locality, note_delay
 from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
@@ -39,7 +40,7 @@ def decision_pending(state: JobState) -> bool:
     return selective and not config.observe and not state.protection.replicas.complete
 
 
-def prefers_own_node(state: JobState, rank: int) -> bool:
+def _prefers_own_node(state: JobState, rank: int) -> bool:
     """Return whether a rank's mirror belongs in its own agent. Add the rank to `review` when this changes."""
     return state.config.redundancy == "local" or rank in state.mirrors.locality.local
 
@@ -188,7 +189,7 @@ def _notice_nodes(state: JobState, now_s: float) -> None:
         nodes = ", ".join(sorted({mirrors.by_rank[rank].covered_on for rank in lost}))
         _uncover(state, lost, f"{nodes} is gone", now_s)
     for rank, mirror in mirrors.by_rank.items():
-        if mirror.node not in usable or mirror.node in draining or mirror.node == _node_of(state, rank):
+        if mirror.node not in usable or mirror.node in draining or mirror.node == writer_node(state, rank):
             mirrors.review.add(rank)
     if (several := len(usable) > 1) != mirrors.several_nodes:
         mirrors.several_nodes = several
@@ -238,7 +239,7 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
         if awaits_room and mirror.covered_on in state.moves.evacuated:  # the refusal came before the drain
             mirror = replace(mirror, refused_by=(*mirror.refused_by, mirror.node))
         node = _choose_node(state, rank, mirror, picker, now_s)
-        if node == _node_of(state, rank):
+        if node == writer_node(state, rank):
             mirrors.locality.returning.discard(rank)  # no other node takes it
         if node and node != mirror.node:
             mirror = replace(mirror, node=node, failure="", reason="")
@@ -255,28 +256,20 @@ def _is_required(state: JobState, rank: int) -> bool:
 
 
 def _needs_mirror(state: JobState, replicas: Sequence[int]) -> bool:
-    nodes = (_node_of(state, rank) for rank in replicas)
+    nodes = (writer_node(state, rank) for rank in replicas)
     return mirror_helps(nodes, several_nodes=state.mirrors.several_nodes)
-
-
-def _node_of(state: JobState, rank: int) -> str:
-    """Return the node that runs a rank, or last ran it."""
-    ranks = state.mirrors.ranks_seen
-    worker = state.members.workers.get(ranks[rank]) if ranks else None
-    return "" if worker is None else worker.node
 
 
 def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePicker, now_s: float) -> str:
     """Return the node for a rank's mirror, or "". Moving a mirror costs a snapshot, so a good one stays."""
     if mirror.failure == "unsupported":
         return ""
-    own, usable = _node_of(state, rank), state.peer_directory.peers()
+    own, usable = writer_node(state, rank), state.peer_directory.peers()
     valid = mirror.node in usable and mirror.node not in mirror.refused_by
-    if prefers_own_node(state, rank) and own not in mirror.refused_by and own not in state.moves.evacuated:
-        if own in usable:
-            return own
-        if mirror.node == own:  # the rank is vacant, and is reviewed when it has a worker again
-            return own
+    # A vacant rank keeps its lost node, and is reviewed when it has a worker again.
+    is_own_available = (own in usable or mirror.node == own) and own not in state.moves.evacuated
+    if _prefers_own_node(state, rank) and is_own_available and own not in mirror.refused_by:
+        return own
     if valid and mirror.node != own and not _should_leave(state, rank, mirror.node, now_s):
         return mirror.node
     # Nodes are usually alike, so after a few refusals another one is only tried when the set of nodes changes.
@@ -341,7 +334,7 @@ def _report_coverage(state: JobState) -> None:
     if not mirrors.complete or not mirrors.assigned():
         return
     if not mirrors.summarized:
-        nodes = {rank: _node_of(state, rank) for rank in mirrors.by_rank}
+        nodes = {rank: writer_node(state, rank) for rank in mirrors.by_rank}
         state.log(cost_line(summary := mirror_summary(mirrors.by_rank, nodes, state.config.redundancy)))
         mirrors.logged_step_bytes = summary["step_bytes"]
     elif mirrors.outage:
