@@ -23,6 +23,7 @@ NOT_FROM_TORCH = {
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank", "_identity", "_segment"),
     *("_replace", "_bit_generator", "_is_gil_enabled"),
     *("_backend_options", "_fabric", "_group", "_request", "_store", "_uses_pair_communicator"),
+    *("_launching", "_rendezvous"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
     "_initial_iter_for_state_dict",
