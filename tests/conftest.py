@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from keepstep import clock
+from keepstep.worker.process import mode
 from keepstep.worker.process.heap import freeze_inherited
 from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler
@@ -99,6 +100,12 @@ def _unwatched_clock() -> None:
     """A session or an event loop in an earlier test must not leave this process's clock behind `time.monotonic`."""
     with clock._lock:
         clock._state = clock._State()
+
+
+@pytest.fixture(autouse=True)
+def _no_chosen_mode() -> None:
+    """An earlier test's `keepstep.init()` would turn transparent mode's recorders off for the rest of this process."""
+    mode._chosen = ""
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -23,7 +23,7 @@ from keepstep.transparent.sandbox.inputs import credentials, recording, watch
 from keepstep.transparent.sandbox.inputs.differences import after_resume, after_warm_up
 from keepstep.transparent.sandbox.inputs.record import WHOLE, InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
-from keepstep.worker.process import mode, storage_errors
+from keepstep.worker.process import storage_errors
 from tests.support.waiting import wait_until
 from tests.unit.transparent.sandbox.conftest import Site
 
@@ -276,7 +276,6 @@ def test_node_without_the_ranks_caches_and_settings_stays_verified(any_site):
 @pytest.fixture
 def inputs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(mode, "_chosen", "")  # another test of this process may have called keepstep.init()
     monkeypatch.setattr(storage_errors, "find_lost_directory", storage_errors.find_lost_directory)
     inputs = ProcessInputs()
     inputs.reads.recording = recording.InputRecording(inputs.known.own, str(tmp_path), started_ns=2**63)

@@ -21,7 +21,6 @@ from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, 
 @pytest.fixture(autouse=True)
 def _in_project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(mode, "_chosen", "")  # another test of this process may have called keepstep.init()
 
 
 def record(setup, *arguments, saved=None):
