@@ -50,13 +50,9 @@ from keepstep.worker.transfer import StateServer, TransferError
 
 MAX_LOGGED = 200
 _DIRECTORY_EVENTS = frozenset({"os.listdir", "os.scandir", "os.remove", "os.rename", "os.rmdir"})
-NONDETERMINISTIC = (
-    "That is normal for GPU kernels that are not deterministic, with which no two runs are equal. "
-    "torch.use_deterministic_algorithms(True) lets a drill verify the job"
-)
 NOT_IN_SNAPSHOT = (
-    "The cause is something that no snapshot holds, such as a kernel that is not deterministic, a clock or a "
-    "native library's state"
+    "The cause is either state that no snapshot holds, such as a native library's or a clock, or a kernel that is "
+    "not deterministic (see torch.use_deterministic_algorithms). A drill cannot tell which"
 )
 
 
@@ -310,11 +306,7 @@ class DrillRunner(StateSource):
             self._finish(
                 "failed", f"right after the restore, it differs from the rank in {wrong}; then {how}"
             )
-        uncertain = torch.cuda.is_initialized() and (
-            not torch.are_deterministic_algorithms_enabled()
-            or torch.is_deterministic_algorithms_warn_only_enabled()
-        )
-        self._finish("unrepeatable", f"{how}. {NONDETERMINISTIC if uncertain else NOT_IN_SNAPSHOT}")
+        self._finish("unrepeatable", f"{how}. {NOT_IN_SNAPSHOT}")
 
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
         if self._cache_steps_left is not None:

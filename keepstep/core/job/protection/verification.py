@@ -40,6 +40,7 @@ from keepstep.core.state.verification import (
 
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
+_SUGGESTION = "`keepstep rehearse` compares a repeated step at any size, and tolerates rounding noise"
 MAX_KINDS = 16  # the first drills run back to back
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
@@ -315,7 +316,7 @@ def _record_partial(state: JobState, event: DrillFinished, result: str, detail: 
     _note(
         state, "drill", "skipped", drill=event.drill, rank=rank, step=event.step, result=result, detail=text
     )
-    state.log(f"{text}. {_CONSEQUENCE}" if rank in found.partial else text)
+    state.log(f"{text}. {_CONSEQUENCE}. {_SUGGESTION}" if rank in found.partial else text)
     if was_unrestorable:
         _log_if_restorable(state, rank)
 
@@ -374,7 +375,9 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
     elif result == STATE_DIFFERS and found.state_differs == text:
         state.log(f"{text}. {_CONSEQUENCE}", "error")
     elif result == STEPS_DIFFER and before != STEPS_DIFFER and found.steps_differ == text:
-        state.log(f"{text}. Failures are recovered and no step is lost; recoveries are unverified")
+        state.log(
+            f"{text}. Failures are recovered and no step is lost; recoveries are unverified. {_SUGGESTION}"
+        )
     if was_unrestorable:
         _log_if_restorable(state, rank)
 

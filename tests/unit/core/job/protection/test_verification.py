@@ -213,8 +213,18 @@ def test_steps_that_do_not_repeat_are_no_error_and_the_restore_is_still_drilled(
         finish_drill(job, "unrepeatable", "it computed other inputs for allreduce")
     [line] = [line for line in of(Log, job.past) if "do not repeat" in line.text]
     assert line.level == "info" and protection(job)["on"]
+    assert "`keepstep rehearse`" in line.text
     assert verification(job)["drill_result"] == "steps_differ" and not verification(job)["verified"]
     assert len(of(StartDrill, job.advance_time(3601))) == 1
+
+
+@pytest.mark.parametrize("outcome", ["restored", "warmed_up"])
+def test_a_drill_that_leaves_out_the_steps_suggests_a_rehearsal(outcome) -> None:
+    job = training()
+    report_traits(job, [("first",), ("other",)])
+    finish_drill(job, outcome, "it is too large")
+    [line] = [line for line in of(Log, job.past) if "too large" in line.text]
+    assert "`keepstep rehearse`" in line.text
 
 
 def test_a_failed_census_does_not_keep_drills_from_checking_the_restore() -> None:
