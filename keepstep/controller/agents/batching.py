@@ -19,7 +19,7 @@ BATCH_WINDOW_S = 0.05
 # The per-worker fields of each report type. Batching merges these.
 _PER_WORKER_FIELDS = {
     NodeProgressed: ("steps",),
-    NodeResumed: ("steps",),
+    NodeResumed: ("steps", "comparisons"),
     NodeRecoveryPlanned: ("connected_s", "voted_s"),
 }
 _Report = NodeProgressed | NodeResumed | NodeRecoveryPlanned

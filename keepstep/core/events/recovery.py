@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.message import AgentEvent, Event, GenerationEvent, ResentEvent, message
+from keepstep.core.repeated_step import StepComparison
 
 # ---- worker failures ------------------------------------------------------------------------------
 
@@ -136,11 +137,12 @@ class StateReceived(GenerationEvent):
 
 @message("Resumed")
 class Resumed(GenerationEvent):
-    """A member committed its first new step in `generation`."""
+    """A member committed its first new step in `generation`. `comparison` is with its predecessor's attempt at it."""
 
     worker: int
     generation: int
     step: int
+    comparison: StepComparison | None = None
 
 
 @message("NodeResumed")
@@ -150,6 +152,7 @@ class NodeResumed(AgentEvent):
     node: str
     generation: int
     steps: Mapping[int, int]
+    comparisons: Mapping[int, StepComparison] = field(default_factory=dict)  # by worker
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

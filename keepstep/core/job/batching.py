@@ -29,10 +29,19 @@ def merge_events(node: str, events: Sequence[Event]) -> Event:
     if len(events) == 1:
         return first
     if isinstance(first, Resumed):
-        steps = {event.worker: event.step for event in events if isinstance(event, Resumed)}
-        return NodeResumed(node=node, generation=first.generation, steps=steps)
+        return merge_resumed(node, [event for event in events if isinstance(event, Resumed)])
     assert isinstance(first, RecoveryPlanned)
     return _merge_plans(node, [event for event in events if isinstance(event, RecoveryPlanned)])
+
+
+def merge_resumed(node: str, events: Sequence[Resumed]) -> NodeResumed:
+    """Convert events of one generation to the batched form."""
+    return NodeResumed(
+        node=node,
+        generation=events[0].generation,
+        steps={event.worker: event.step for event in events},
+        comparisons={event.worker: event.comparison for event in events if event.comparison is not None},
+    )
 
 
 def as_batch(event: RecoveryPlanned) -> NodeRecoveryPlanned:

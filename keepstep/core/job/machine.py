@@ -82,7 +82,7 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
-from keepstep.core.job.batching import as_batch
+from keepstep.core.job.batching import as_batch, merge_resumed
 from keepstep.core.job.broadcast import schedule_broadcast
 from keepstep.core.job.checkpoint_rules import handle_checkpoint_event
 from keepstep.core.job.checkpointing.last_save import stop_requested
@@ -270,9 +270,9 @@ class JobMachine:
             case NodeRecoveryPlanned():
                 recovery_planned(state, event, now_s)
             case Resumed():
-                resumed(state, event.generation, {event.worker: event.step}, now_s)
+                resumed(state, merge_resumed("", [event]), now_s)
             case NodeResumed():
-                resumed(state, event.generation, event.steps, now_s)
+                resumed(state, event, now_s)
             case FingerprintTaken():
                 fingerprint_taken(state, event)
             case StateDescribed():

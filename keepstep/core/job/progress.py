@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from keepstep.core.events import FailureReported, NodeRecoveryPlanned
+from keepstep.core.events import FailureReported, NodeRecoveryPlanned, NodeResumed
 from keepstep.core.job.failures.worker_loss import report_wait_s
 from keepstep.core.job.protection.replica_rules import log_replicas
 from keepstep.core.job.scheduling.migration import force_switch, retire_donors
 from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.job.waiting import refill_later
+from keepstep.core.repeated_step import describe_comparison
 from keepstep.core.state.incident import Incident, loss_is_upper_bound
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.recovery import FailureReport
@@ -137,10 +138,15 @@ def recovery_planned(state: JobState, event: NodeRecoveryPlanned, now_s: float) 
             state.incident.steps_lost += lost
 
 
-def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: float) -> None:
-    """Record resumed members, and close the incident once all have. `steps` maps workers to committed steps."""
-    if state.newest is None or generation != state.newest.number:
+def resumed(state: JobState, event: NodeResumed, now_s: float) -> None:
+    """Record resumed members, and close the incident once all have."""
+    # A later failure in the same incident does not undo a step that has been repeated.
+    if state.incident is not None and event.generation in state.incident.generations:
+        for number in _members_among(state, event.comparisons):
+            state.incident.record_comparison(state.member_ranks[number], event.comparisons[number])
+    if state.newest is None or event.generation != state.newest.number:
         return
+    steps = event.steps
     members = _members_among(state, steps)
     if not members:
         return
@@ -169,6 +175,12 @@ def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
     if incident is None:  # an earlier controller closed it
         retire_donors(state)
         return
+    if incident.comparison is not None:
+        text = f"the repeated step was compared on {describe_comparison(incident.comparison)}"
+        if incident.comparison["result"] == "different":
+            state.log(f"incident {incident.number} is inexact: {text}", "warning")
+        else:
+            state.log(f"incident {incident.number}: {text}")
     total_s = incident.total_s() or 0.0
     doubt = f"; unverified: {incident.unverified}" if incident.unverified and incident.bit_exact else ""
     bound = "at most " if incident.steps_lost and loss_is_upper_bound(incident.evidence) else ""

@@ -8,6 +8,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.events import NodeRecoveryPlanned, RecoveryAssumed, StateReceived
+from keepstep.core.repeated_step import (
+    StepComparison,
+    differs_clearly,
+    summarize_comparisons,
+    why_not_bit_exact,
+)
 from keepstep.core.types import Course, Generation
 
 # A key of the evidence: the directory from which the restarted script had to load its own checkpoint.
@@ -105,6 +111,11 @@ EXCEPTION = "exception"  # a cause: the script raised it, and a replacement retr
 NAN = "nan"
 CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE, EXCEPTION, NAN)
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
+_MAY_CORRUPT = (
+    "hardware",
+    "complaint",
+    EXCEPTION,
+)  # causes that may come with wrong values in the failed step
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended because the script failed
 TRACEBACK = "traceback"  # key of `evidence`: that of the first exception that was retried
@@ -170,6 +181,7 @@ class Incident:
     `bit_exact: false`, and has the key `unverified` unless the recovery is known not to be exact.
     `assumed_constant` names the variables that a restored rank had not checked in full at its last commit point.
     `changed_inputs` describes the changed files of the setup that do not make the recovery inexact.
+    `comparison` summarizes `compared_ranks`, once a recovery in transparent mode has ended.
     """
 
     number: int
@@ -201,6 +213,8 @@ class Incident:
     unverified: str = ""
     assumed_constant: list[str] = field(default_factory=list)
     changed_inputs: list[str] = field(default_factory=list)
+    compared_ranks: dict[int, StepComparison] = field(default_factory=dict)  # not in the ledger
+    comparison: dict[str, Any] | None = None
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
     stashed_by: dict[str, str] = field(default_factory=dict)  # shard -> a stashing node; not in the ledger
     rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
@@ -283,6 +297,25 @@ class Incident:
             reasons = filter(None, (f"rank {rank}: {event.unverified}", self.unverified))
             self.unverified = "; ".join(reasons)[:MAX_UNVERIFIED_CHARS]
         return (self.assumed_constant, self.changed_inputs, self.unverified) != before
+
+    def record_comparison(self, rank: int, result: StepComparison) -> None:
+        """Record how a rank's repeated step compares. A later recovery of the rank does not undo a difference."""
+        if rank not in self.compared_ranks or differs_clearly(result):
+            self.compared_ranks[rank] = result
+
+    def judge_comparisons(self) -> None:
+        """Call after `close`. A clear difference makes the recovery inexact, and any other one unverified."""
+        if self.resolution not in RECOVERED or (self.resolution == "moved" and not self.compared_ranks):
+            return
+        # One rank's wrong values reach the others through collectives.
+        causes = {self.cause, *(victim.cause for victim in self.victims)}
+        trusts_first = causes.isdisjoint(_MAY_CORRUPT) and NAN not in self.evidence
+        self.comparison = summarize_comparisons(self.compared_ranks, trusts_first=trusts_first)
+        reason = why_not_bit_exact(self.comparison)
+        if reason and self.comparison["result"] == "different":
+            self.mark_inexact(reason)
+        elif reason:
+            self.unverified = "; ".join(filter(None, (reason, self.unverified)))[:MAX_UNVERIFIED_CHARS]
 
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""
@@ -388,6 +421,7 @@ class Incident:
             **({"unverified": self.unverified} if self.unverified and self.bit_exact else {}),
             **({"assumed_constant": list(self.assumed_constant)} if self.assumed_constant else {}),
             **({"changed_inputs": list(self.changed_inputs)} if self.changed_inputs else {}),
+            **({"comparison": dict(self.comparison)} if self.comparison else {}),
             **({"restarted_in_place": list(self.restarted_in_place)} if self.restarted_in_place else {}),
             **({"rebuilt_from_mirrors": mirrors} if mirrors else {}),
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),

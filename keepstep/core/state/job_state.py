@@ -647,6 +647,8 @@ class JobState:
             elif self.generations and STEPS_UNKNOWN in incident.evidence:
                 incident.evidence[STEPS_UNKNOWN] = False  # it was a long setup after all
             incident.close(now_s, resolution)
+            if self.transparent:
+                incident.judge_comparisons()
             self.persist("incident_closed", incident.body())
         self.failed_generations = FailedGenerations()
         return incident
