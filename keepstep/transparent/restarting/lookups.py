@@ -80,6 +80,7 @@ class SetupLookups(FileListener):
     """The paths that the setup has missed, read or listed. Beyond the limits, the script is not known to resume."""
 
     def __init__(self) -> None:
+        self.first_omitted: str | None = None  # the first path beyond the limits
         self._lookups: dict[str, _Lookup] = {}
         self._made: set[str] = set()
         self._counts: collections.Counter[str] = collections.Counter()
@@ -120,6 +121,7 @@ class SetupLookups(FileListener):
             if use is not _Use.LISTED:
                 return
         elif self._counts[folder] >= MAX_LOOKUPS_PER_DIRECTORY or not self._has_room_for(path):
+            self.first_omitted = self.first_omitted or path
             return
         if (caller := _caller(ignored=_OTHER_FUNCTIONS)) is not None and not places.is_shared_with_job(path):
             self._counts[folder] += path not in self._lookups

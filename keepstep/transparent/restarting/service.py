@@ -122,6 +122,12 @@ class RestartEvidence:
         if lookups is not None:
             self._lookups = None
             lookups.stop()
+            if lookups.first_omitted is not None:
+                print(
+                    f"keepstep: the setup used too many files to note them all, such as {lookups.first_omitted!r}. "
+                    "If the script resumes from one that was left out, it restarts only with --max-restarts.",
+                    file=sys.stderr,
+                )
             if not lookups.is_empty():
                 arguments = (lookups, time.time_ns())
                 threading.Thread(

@@ -224,6 +224,14 @@ def evidence(monkeypatch):
     watching.before_update()
 
 
+@pytest.mark.parametrize("excess", [0, 1])
+def test_lookups_beyond_the_limit_are_reported(evidence, capsys, excess):
+    for number in range(lookups.MAX_LOOKUPS_PER_DIRECTORY + excess):
+        os.path.exists(f"data/{number}")
+    evidence.before_update()
+    assert capsys.readouterr().err.count("too many files") == excess
+
+
 def test_watching_updates_breaks_no_graph(evidence):
     class Increment(torch.optim.Optimizer):
         def step(self):
