@@ -58,6 +58,10 @@ class IncidentIndex:
             return
         found = self._incidents.setdefault(number, {"number": number, "state": "open", "time_s": time_s})
         phase, phases = body.get("phase"), dict(found.get("phases_s", {}))
+        if (
+            "bit_exact" in body
+        ):  # a complete body, which lacks this key once the recovery is known to be inexact
+            found.pop("unverified", None)
         found.update({key: value for key, value in body.items() if key not in ("incident", "phases_s")})
         phases.update(body.get("phases_s") or {})
         if isinstance(phase, str) and isinstance(body.get("duration_s"), (int, float)):

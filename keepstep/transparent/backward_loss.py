@@ -19,6 +19,8 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.patching.pytorch import torch_patches
+from keepstep.transparent import step_values
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.uncompiled import never_compile
 
 PASSES_UNTIL_REPORT = 300  # few scripts accumulate more than 256 batches in a step
@@ -41,10 +43,12 @@ class BackwardLoss:
             if type(root) is DTensor and all(placement.is_replicate() for placement in root.placements):
                 root = root._local_tensor
             if not isinstance(root, Tensor) or not _is_readable_scalar(root):
+                step_values.recorder.has_graphed_backward |= is_capturing()
                 return
             if root.is_cuda and not self.reads_gpus:
                 return
             value = root.detach().reshape(()).to(torch.float32, copy=True) if root.is_cuda else root.item()
+            step_values.recorder.add_loss(value)
             self._sum = value if self._sum is None else self._sum + value
 
     def end_step(self, *, waits_for_gpu: bool) -> None:

@@ -24,7 +24,7 @@ from keepstep.core.worker.events import (
     StateAdopted,
 )
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.transparent import backward_loss, library_limits, unprotected
+from keepstep.transparent import backward_loss, library_limits, step_values, unprotected
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census.service import LIBRARY_STATE, Census
 from keepstep.transparent.changes.report import RateReport
@@ -211,7 +211,10 @@ class CommitCoordinator:
         self._state_reports.after_update(optimizer, recovering=True)
         self._mirror.after_update(described=self._state_reports.described)
         self._files.resume(record)
-        self._begin_segment()
+        generation = self._session.machine.generation
+        self._begin_segment(
+            is_repeated=generation is not None and not (generation.fresh or generation.planned)
+        )
 
     def _report_assumptions(self) -> None:
         """Tell the open incident what the restored snapshot had not checked, and which inputs have changed."""
@@ -338,7 +341,7 @@ class CommitCoordinator:
             session.segment.step = session.machine.step_count
             if self._progress.resumption_due and self._recovery.settled:
                 self._progress.resumption_due = False
-                report_resumed(session, self._reports)
+                report_resumed(session, self._reports, step_values.recorder.take_comparison())
             self._recovery.migration.after_update(lambda: self._recovery.settled)
         self._report_step()
         self._state_reports.after_update(optimizer, recovering=self._progress.resumption_due)
@@ -397,7 +400,7 @@ class CommitCoordinator:
             self._nan_watch.at_end(steps)
         self._stop_barriers(ENDED_EARLY)
 
-    def _begin_segment(self) -> None:
+    def _begin_segment(self, *, is_repeated: bool = False) -> None:
         session, now_ns = self._session, time.monotonic_ns()
         spent_ns = now_ns - self._committed_ns
         computed_ns = session.groups.waits.take(spent_ns)
@@ -410,6 +413,10 @@ class CommitCoordinator:
             self._files.begin_segment()
             tasks.begin_segment()
             self._drills.begin_segment()
+        if self._captures and self._uses_barriers and not self._is_paused:
+            step_values.recorder.begin_segment(session, is_repeated=is_repeated)
+        else:
+            step_values.recorder.discard()
         if self._faults.ordered:
             self._faults.note_block_time()
             self._faults.at("between")
@@ -424,6 +431,9 @@ class CommitCoordinator:
             self._nan_retry.start(point.optimizer)
             with contextlib.suppress(CaptureAbandoned):
                 record = self._timed_capture(point, device_wait)
+        # An inference engine draws other samples in each attempt.
+        if device_wait.finish() and not self._collectives.issuer.log.follows_samples:
+            step_values.recorder.end_segment(point.optimizer)
         if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:
                 self._store.mark_committed()

@@ -31,6 +31,7 @@ from keepstep.transparent import (
     library_limits,
     loaders,
     sandbox,
+    step_values,
     tensors,
     unprotected,
 )
@@ -331,6 +332,7 @@ def _patch_torch(hooks: _Hooks) -> None:
     collectives.install()
     tensors.install()
     backward_loss.install()
+    step_values.install()
     loaders.install(launch.applies)
     cuda_rules.count_graph_captures()
 

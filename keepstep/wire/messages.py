@@ -105,10 +105,11 @@ class Fetch:
     `lineage=NEWEST` asks for the last one that the rank stored, which may not have been committed.
     "mirror" asks for a JSON list of the nodes that hold a mirror of the rank. With `replicas`, it asks for some
     of the nodes on which those ranks have stashed their shard under `rank`.
+    "values" asks for the `StepValues` that an earlier worker of the rank has left of the step after `lineage`.
     """
 
     request: int
-    what: Literal["record", "journal", "mirror"]
+    what: Literal["record", "journal", "mirror", "values"]
     rank: int
     lineage: str = ""
     replicas: tuple[int, ...] = ()
@@ -213,7 +214,7 @@ class PeerFetch:
     `fresh_since` is the generation of the last full restart. Anything older is obsolete.
     """
 
-    what: Literal["record", "journal", "mirror"]
+    what: Literal["record", "journal", "mirror", "values"]
     rank: int
     lineage: str = ""
     fresh_since: int = 0

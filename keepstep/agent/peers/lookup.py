@@ -40,17 +40,27 @@ class StateLookup:
         if fetch.what == "journal":
             return await self._replay_log(fetch)
         history = self._announcements.rank_history(fetch.rank)
+        predecessor = next((other for other in history if other != worker), None)
+        if fetch.what == "values":
+            return await self._step_values(fetch, predecessor)
         search = _RecordSearch(
             self._peer_request(fetch),
             best=self._records.find(fetch.rank, fetch.lineage),
             steps=set(self._records.steps(fetch.rank)),
-            predecessor=next((other for other in history if other != worker), None),
+            predecessor=predecessor,
         )
         await self._queries.find(search)
         if (best := search.best) is None:
             return self._not_found(fetch, search, self._explain(fetch, search))
         holder = self._queries.addresses.get(best.node, own_address) if digests_of(best.data) else ""
         return Fetched(request=fetch.request, data=best.data, detail=best.describe(), holder=holder)
+
+    async def _step_values(self, fetch: Fetch, predecessor: int | None) -> Fetched:
+        search = _ValuesSearch(self._peer_request(fetch))
+        search.data = self._records.step_values(fetch.rank, fetch.lineage)
+        if predecessor is not None and not self._records.is_local(predecessor):
+            await self._queries.ask(self._announcements.locations.holders("record", fetch.rank), search)
+        return Fetched(request=fetch.request, data=search.data)
 
     async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
@@ -110,6 +120,13 @@ class _LogSearch(PeerSearch):
     def take(self, node: str, answer: PeerFetched) -> None:
         if self.data is None:
             self.data = answer.data
+
+
+class _ValuesSearch(_LogSearch):
+    """The search for a step's values. A recovery does not need them, so it waits only briefly."""
+
+    def patience_s(self, extra_s: float) -> float:
+        return GRACE_SHARE * super().patience_s(extra_s)
 
 
 class _RecordSearch(PeerSearch):

@@ -79,6 +79,16 @@ class LocalRecords:
                 return data
         return None
 
+    def step_values(self, rank: int, lineage: str) -> bytes | None:
+        """Return what a local worker of the rank has left of the step after `lineage`."""
+        segments = map(self._segment_of, self._announcements.rank_history(rank))
+        found = (segment.step_values(lineage) for segment in segments if segment is not None)
+        return next(filter(None, found), None)
+
+    def is_local(self, worker: int) -> bool:
+        """Return whether a worker's segment is on this node."""
+        return self._segment_of(worker) is not None
+
     def steps(self, rank: int) -> tuple[int, ...]:
         """Return the steps of all local records of a rank, regardless of lineage."""
         return tuple(sorted({found.step for _, found in self._all(rank)}))
@@ -87,6 +97,8 @@ class LocalRecords:
         """Reply to another agent. Returns no record if this node has missed a full restart."""
         if fetch.fresh_since > self._announcements.fresh_since and self._announcements.newest is not None:
             return PeerFetched(data=None)
+        if fetch.what == "values":
+            return PeerFetched(data=self.step_values(fetch.rank, fetch.lineage))
         found = self.find(fetch.rank, fetch.lineage)
         if found is None:
             return PeerFetched(data=None, steps=self.steps(fetch.rank))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.process_status import describe_status
+from keepstep.core.repeated_step import describe_comparison
 from keepstep.core.state.incident import (
     RECOVERED,
     RECOVERY_FAILED,
@@ -112,6 +113,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "because": evidence.get(RECOVERY_FAILED),
         "inexact": incident.get("inexact_reason"),
         "unverified": _unverified_reason(incident) or "",
+        "compared": describe_comparison(incident["comparison"]) if "comparison" in incident else "",
         "assumed": _assumed_constant(incident),
         "inputs": "; ".join(incident.get("changed_inputs", ())),
         "restarted": _restarted_in_place(incident),

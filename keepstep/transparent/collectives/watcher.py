@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from keepstep.core.events import ScriptFailed
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
+from keepstep.transparent import step_values
 from keepstep.transparent.collectives.connections.alignment import (
     AlignmentCheck,
     declare_misaligned,
@@ -107,6 +108,7 @@ class WaitWatcher:
         errors = StoreErrorGuard(session, "ranks with different numbers of steps are not detected")
         while not self._closed.wait(WATCH_INTERVAL_S):
             tolerate_graph_capture()
+            step_values.recorder.publish()  # a loss leaves the GPU while the training thread is in backward()
             if session.released and session.groups.aborted:
                 if self._issuer.direct.any_running:
                     session.terminate(

@@ -29,6 +29,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.transparent import step_values
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
@@ -146,6 +147,7 @@ class RecoveryThread:
         session.segment.enter(Phase.WAITING)
         self.migration.before_connect(generation)
         self._reconnector.disconnect()
+        step_values.recorder.seal()  # no survivor aborts NCCL before this one has consented or voted
         self.early_abort.begin()
         self._tensors.serving.withdraw()
         self._reconnector.save_results()

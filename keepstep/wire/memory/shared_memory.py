@@ -58,6 +58,10 @@ _WORD_HEARTBEAT_NS, _WORD_WAIT, _WORD_USES_GPU, _WORD_TIMEOUT_IS_FATAL = range(4
 _WORD_MEASURED_STEPS, _WORD_MEASURED_NS, _WORD_OVERHEAD_NS = range(64, 67)
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
+# The rest of the first 4 KiB holds the current step's values, after their length and the CRC of lineage and values.
+_VALUES_HEAD = struct.Struct("<II")
+_VALUES_AT = 8 * (_WORD_COMPUTED + _COMPUTED)
+_VALUES_END = 4096
 
 # Slot layout: the sequence number (one word, 0 while invalid), this header, the CRC of payload and header,
 # the payload.
@@ -365,6 +369,18 @@ class WorkerSegment:
         return [
             self._words[_WORD_COMPUTED + n % _COMPUTED] for n in range(max(0, end - min(steps, 100)), end)
         ]
+
+    def write_step_values(self, lineage: str, data: bytes) -> None:
+        """Replace the encoded `StepValues` with those of the step after `lineage`. Raises ValueError if too large."""
+        entry = _VALUES_HEAD.pack(len(data), zlib.crc32(lineage.encode() + data)) + data
+        self._bytes[_VALUES_AT:_VALUES_END][: len(entry)] = entry
+
+    def step_values(self, lineage: str) -> bytes | None:
+        """Return the data of the last `write_step_values`, unless that was for another lineage or is incomplete."""
+        entry = bytes(self._bytes[_VALUES_AT:_VALUES_END])
+        length, crc = _VALUES_HEAD.unpack_from(entry)
+        data = entry[_VALUES_HEAD.size :][:length]
+        return data if data and zlib.crc32(lineage.encode() + data) == crc else None
 
     # ---- exit ----
 

@@ -19,6 +19,7 @@ from keepstep.core.events import (
     Resumed,
     StateReceived,
 )
+from keepstep.core.repeated_step import StepComparison
 from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     CollectiveFailed,
@@ -185,7 +186,7 @@ def report_assumed(
         )
 
 
-def report_resumed(session: Session, reports: ReportWriter) -> None:
+def report_resumed(session: Session, reports: ReportWriter, comparison: StepComparison | None = None) -> None:
     """Report the first committed step of a generation to the controller and in the reports file."""
     assert session.rank is not None
     line = {
@@ -196,7 +197,12 @@ def report_resumed(session: Session, reports: ReportWriter) -> None:
     reports.write(session.rank, line)
     report_inexact(session, session.inexact.take_reason())
     session.link.send(
-        Resumed(worker=session.worker, generation=session.generation_number, step=session.machine.step_count)
+        Resumed(
+            worker=session.worker,
+            generation=session.generation_number,
+            step=session.machine.step_count,
+            comparison=comparison,
+        )
     )
 
 
