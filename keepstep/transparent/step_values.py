@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import math
 import os
 import sys
@@ -18,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
+from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -46,9 +48,11 @@ if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
 _SITE_FRAMES = 8  # enough to get from PyTorch through a library's wrappers to the loop
+_OPAQUE = (Tensor, type, ModuleType, FunctionType, MethodType, set, frozenset)  # not searched for arrays
 _MAX_ARRAYS = 8  # of a batch
 _MIN_VECTOR_ITEMS = 256
 _LOCK_TIMEOUT_S = 0.1
+_FETCH_TIMEOUT_S = 5.0
 _EMPTY_SLOTS = array("f", [math.nan] * MAX_VALUES).tobytes()
 
 
@@ -96,7 +100,9 @@ class StepRecorder:
             attempt = self._attempt = _Attempt(lineage=session.machine.lineage.digest, values=values)
             assert session.rank is not None
             if is_repeated and (
-                data := session.link.fetch("values", session.rank, lineage=attempt.lineage).data
+                data := session.link.fetch(
+                    "values", session.rank, lineage=attempt.lineage, timeout_s=_FETCH_TIMEOUT_S
+                ).data
             ):
                 attempt.first = unpack_step_values(data)
                 # After another failure, the first attempt still counts: two successors could agree on a wrong result.
@@ -260,11 +266,13 @@ def data_checksum(batch: object) -> int | None:
         if checksums.is_array(value):
             if getattr(value.dtype, "kind", "f") in "biufc":  # numpy also has arrays of strings and dates
                 arrays.append(value)
-        elif issubclass(type(value), (list, tuple)):
-            waiting.extend(islice(value, checksums.MAX_WIDTH))
-        elif not issubclass(type(value), Tensor):
-            fields = value if issubclass(type(value), dict) else getattr(value, "__dict__", {})
-            waiting.extend(islice(fields.values(), checksums.MAX_WIDTH))
+        elif type(value) in (list, tuple):
+            waiting.extend(value[: checksums.MAX_WIDTH])
+        elif issubclass(type(value), dict):
+            waiting.extend(islice(dict.values(value), checksums.MAX_WIDTH))
+        elif not issubclass(type(value), _OPAQUE):
+            # This finds attributes, also in slots, without running any of the object's code.
+            waiting.extend(gc.get_referents(value)[: checksums.MAX_WIDTH])
     data = [found for found in arrays if math.prod(found.shape[1:]) > 1]
     # Packed sequences have one dimension.
     data = data or [found for found in arrays if math.prod(found.shape) >= _MIN_VECTOR_ITEMS]

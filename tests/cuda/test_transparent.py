@@ -86,6 +86,7 @@ def test_capture_that_starts_before_the_gpu_is_idle_holds_its_copies(stub: Lane,
     job = JobDescription(SCRIPTS / "runs_ahead.py")
     outcome = check(tmp_path, job, [Kill(9, at="before the last collective")])
     assert outcome.incidents[0]["restarted_in_place"] == [0]
+    assert outcome.incidents[0]["comparison"]["loss_ranks"] >= 1
     assert any(
         "before the GPU was idle" in path.read_text() for path in outcome.run_dir.glob("logs/*.stderr")
     )

@@ -28,7 +28,8 @@ def test_loader_workers(tmp_path, options):
         Kill(26, ranks=(1,)),
     ]
     job = JobDescription("epochs.py", ["--epochs", "4", "--workers", "2", *options])
-    check(tmp_path, job, plan)
+    comparison = check(tmp_path, job, plan).incidents[0]["comparison"]
+    assert (comparison["result"], comparison["batch_ranks"], comparison["loss_ranks"]) == ("equal", 1, 1)
 
 
 def test_generators_files_and_streaming_datasets(tmp_path):

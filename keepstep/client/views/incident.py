@@ -64,7 +64,17 @@ def format_outcome(incident: Mapping[str, Any]) -> str:
     again = incident.get("steps_recomputed", 0)
     total = _seconds(incident.get("total_s"))
     steps = counted(lost, "step") if isinstance(lost, int) else "an unknown number of steps"
-    return f"{_outcome(incident)}: {total}, {_bound(incident)}{steps} lost, {again} recomputed"
+    return f"{_outcome(incident)}: {total}, {_bound(incident)}{steps} lost, {again} recomputed{_compared(incident)}"
+
+
+def _compared(incident: Mapping[str, Any]) -> str:
+    if (comparison := incident.get("comparison")) is None:
+        return ""
+    text = f", {counted(comparison['ranks'], 'rank')} compared"
+    if comparison["batch_mismatches"]:
+        return f"{text} (other batches)"
+    largest = max(comparison["loss_difference"] or 0, comparison["gradient_difference"] or 0)
+    return f"{text} (largest difference {100 * largest:.3g}%)" if comparison["ranks"] else text
 
 
 def _steps_lost(incident: Mapping[str, Any]) -> int | str:

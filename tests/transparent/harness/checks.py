@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise, zip_longest
 from pathlib import Path
 
+from keepstep.core.repeated_step import why_not_bit_exact
 from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.outcome import Announcement, Outcome
 from tests.transparent.harness.plan import EXIT, OF_REPLACEMENT, STEP, Call, Kill
@@ -124,6 +125,8 @@ def _false_alarms(outcome: Outcome) -> Iterator[str]:
         if note.get("check") in ("census", "drill", "inputs") and note["outcome"] == "failed"
     ]
     for incident in outcome.incidents:
+        if (comparison := incident.get("comparison")) and comparison["result"] not in ("none", "equal"):
+            reasons.append(f"incident {incident['number']}: {why_not_bit_exact(comparison)}: {comparison}")
         reason = incident.get("inexact_reason") or incident.get("unverified")
         follows_drills = (
             outcome.incidents_before_drills is not None

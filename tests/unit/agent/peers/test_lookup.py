@@ -32,6 +32,22 @@ def test_lost_nodes_record_is_fetched_from_its_backup_node(tmp_path: Path) -> No
     run(tmp_path, scenario)
 
 
+def test_step_values_are_found_on_any_node_but_only_for_their_lineage(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(0, 0, 1)
+        nodes["b"].segment(1).write_step_values(A, b"values")
+        nodes.announce(1, 0, 2)
+        for node in "ab":
+            assert (await nodes[node].fetch(2, "values", 1, A)).data == b"values"
+            assert (await nodes[node].fetch(2, "values", 1, B)).data is None
+        await nodes["b"].peers.close()
+        assert (await nodes["a"].fetch(2, "values", 1, A)).data is None
+        nodes.announce(2, 3, 4, fresh=True)
+        assert (await nodes["b"].fetch(4, "values", 1, A)).data is None
+
+    run(tmp_path, scenario)
+
+
 def test_lookup_prefers_a_start_record_and_then_the_most_recent_worker(tmp_path: Path) -> None:
     async def scenario(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1)
