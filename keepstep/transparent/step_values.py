@@ -36,7 +36,7 @@ from keepstep.core.repeated_step import (
     compare_attempts,
 )
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.loaders import checksums
+from keepstep.transparent.loaders import checksums, scope
 from keepstep.transparent.tensors.optim import traits
 from keepstep.wire.memory.step_values import pack_step_values, unpack_step_values
 from keepstep.worker.process.uncompiled import never_compile
@@ -299,7 +299,7 @@ recorder = StepRecorder()
 
 
 def install() -> None:
-    """Pass the batches of PyTorch's and torchdata's loaders to `recorder`."""
+    """Pass the batches of DataLoaders and of prefetching loaders to `recorder`."""
     original: Callable[[Any], Any] = _BaseDataLoaderIter.__next__
 
     @functools.wraps(original)
@@ -310,4 +310,5 @@ def install() -> None:
         return batch
 
     never_compile(StepRecorder.add_batch)
+    scope.on_batch = recorder.add_batch
     torch_patches.assign(_BaseDataLoaderIter, "__next__", next_batch)

@@ -118,6 +118,7 @@ def test_failed_lookup_only_logs(session):
 def test_loader_without_workers_is_recorded(session, monkeypatch):
     monkeypatch.setattr(step_values, "torch_patches", patches := Patches())
     monkeypatch.setattr(step_values, "recorder", started(session))
+    monkeypatch.setattr(step_values, "scope", mock.Mock())
     step_values.install()
     try:
         batches = list(DataLoader(torch.arange(12).view(4, 3), batch_size=2))

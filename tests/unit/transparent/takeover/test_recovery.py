@@ -325,6 +325,12 @@ def test_rank_that_cannot_replay_stashes_and_restarts_before_it_connects(survivo
     assert survivor.connect(PEER_REPLACED) == [*ASKS, *STASHES, "look up 0", EXITS_EARLY]
 
 
+def test_losses_are_sealed_before_an_abort_is_possible(survivor, monkeypatch):
+    monkeypatch.setattr(recovery.step_values, "recorder", mock.Mock(seal=lambda: survivor.effect("seal")))
+    survivor.thread.early_abort.begin = lambda: survivor.effect("allow abort")
+    assert survivor.connect(PEER_REPLACED)[:2] == ["seal", "allow abort"]
+
+
 def test_mirrored_rank_restarts_early_without_a_stash(survivor):
     survivor.assignment.node = "n1"
     survivor.is_stored = True
