@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from tests.cuda.stub import gpu_only
 from tests.cuda.stub.control import library
 
 CPU = torch.device("cpu")
@@ -285,7 +286,7 @@ def _kernel(name: str, op: Any) -> Callable[..., Any]:
             if reads_back(args):
                 torch.empty(1, device=launch.device).item()
             index = launch.device.index
-            overload = overload_for(args)
+            overload = gpu_only.KERNELS.get(op.name()) or overload_for(args)
             if _is_capturing(index):
                 has_results = bool(op._schema.returns)
                 result = launch.capture(
