@@ -116,6 +116,17 @@ class EventFile:
         self._appending: BinaryIO | None = None
         self._ahead_is_elsewhere = False  # in a file that could not be continued
 
+    @property
+    def _writer(self) -> Any:
+        """The file object of the library's `RecordWriter`, which scripts flush or replace to avoid its buffering."""
+        return self if self._records is None else self._records._writer
+
+    @_writer.setter
+    def _writer(self, file: Any) -> None:
+        with self._lock:
+            if self._records is not None:  # otherwise each event is appended without a buffer already
+                self._records._writer = file
+
     def start(self, path: str, records: Any) -> None:
         """Begin a new file. `records` is the library's `RecordWriter` for it, or None."""
         self.path = path

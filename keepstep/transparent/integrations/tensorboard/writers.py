@@ -10,6 +10,7 @@ import inspect
 import os
 import weakref
 from collections.abc import Collection, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 from keepstep.patching.declarations import locate
@@ -112,6 +113,11 @@ class TensorBoard(ExternalResource):
         self._writers.pop(obj, None)
         writer = self._writers[obj] = _Writer(description, self._format)
         obj._logdir = writer.folder
+        # Scripts reach the file through private fields. Until the constructor has set them, they lead nowhere.
+        vars(obj).update(self._file_fields(os.devnull, EventFile(self._format)))
+
+    def _file_fields(self, path: str, file: EventFile) -> dict[str, object]:
+        return {"_file_name": path, "_async_writer": SimpleNamespace(_writer=file, flush=file.flush)}
 
     def _open(self, obj: Any, writer: _Writer) -> None:
         if not writer.opened:
@@ -168,6 +174,9 @@ class TensorBoardX(TensorBoard):
     _keeps_open = True
     _checksum = "tensorboardX.record_writer:masked_crc32c"
     _targets = ("event_pb2.Event", "RecordWriter", "EventsWriter.write_event", _checksum)
+
+    def _file_fields(self, path: str, file: EventFile) -> dict[str, object]:
+        return {"_ev_writer": SimpleNamespace(_file_name=path, _py_recordio_writer=file, flush=file.flush)}
 
     def _add_event(self, original: Any, obj: Any, event: Any) -> None:
         """Bypass the queue, because `flush` does not wait for it. Forked children still need it."""

@@ -1,5 +1,6 @@
 """The successive workers of a rank share one event file. Each has its own copy of the library's writer module."""
 
+import contextlib
 import importlib.util
 import os
 
@@ -81,6 +82,26 @@ class TestEventFile:
         os.truncate(path, size - missing_bytes)
         start(state).train(2, 3)
         assert steps_by_file(tmp_path) == [[0, 1, 2, 3]]
+
+    def test_a_script_can_replace_the_private_file_object(self, start, resource, tmp_path):
+        rank = start()
+        unopened = start(())  # as in a warm-up
+        with contextlib.ExitStack() as files:
+            for worker in (rank, unopened):
+                if resource is TensorBoard:
+                    path = worker.writer._file_name
+                    records = worker.writer._async_writer._writer
+                else:
+                    path = worker.writer._ev_writer._file_name
+                    records = worker.writer._ev_writer._py_recordio_writer
+                records._writer.flush()
+                records._writer = files.enter_context(open(path, "ab", buffering=0))
+            state = rank.train(0)
+            rank.train(1)
+            rank.writer.close()
+        unopened.resource.attach_library(state)
+        unopened.train(1, 2)
+        assert steps_by_file(tmp_path) == [[0, 1, 2]]
 
     def test_further_failures_repeat_no_step(self, start, tmp_path):
         state = start().train(0)
