@@ -18,6 +18,8 @@ CUDA_VENV ?= build/venv-cuda
 # Tests cannot share real GPUs.
 CUDA_PROCESSES ?= $(if $(shell command -v nvidia-smi),0,2)
 LEGACY_CUDA_VENV ?= build/venv-cuda-legacy
+# tests/cuda/test_torchtitan.py looks for its packages beside its environment.
+TITAN := $(dir $(abspath $(CUDA_VENV)))titan/site-packages
 # What depends on PyTorch's earlier NCCL backend.
 LEGACY_CUDA_TESTS := test_backends.py test_megatron.py test_blocked_launches.py test_direct_collectives.py \
 	test_stub_nccl.py::test_blocking_and_errors test_stub_graphs.py::test_captured_collectives \
@@ -103,7 +105,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda venv-cuda-legacy stacks pythons kubernetes demo demo-network test retest check docs format \
+.PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
 	soak soak-gpu soak-world soak-healthy fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
 	cuda-legacy nfs newer-slurm pythons torch plain gate extended newest all)
 
@@ -272,6 +274,11 @@ venv-cuda:
 	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) --requirements tests/cuda/requirements.txt
 	$(call PREPARE_STUB,$(CUDA_VENV))
 
+titan: venv-cuda
+	cmp -s tests/cuda/requirements-titan.txt $(TITAN)/.installed || { rm -rf $(TITAN) && \
+	  $(CUDA_VENV)/bin/python -m uv pip install -q --no-cache --no-deps --compile-bytecode --target $(TITAN) \
+	    -r tests/cuda/requirements-titan.txt && cp tests/cuda/requirements-titan.txt $(TITAN)/.installed; }
+
 venv-cuda-legacy:
 	$(VENV_PYTHON) tests/torch_versions/make_venv.py $(LEGACY_CUDA_VENV) --requirements tests/cuda/requirements-legacy.txt
 	$(call PREPARE_STUB,$(LEGACY_CUDA_VENV))
@@ -281,8 +288,8 @@ RUN_CUDA = $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --j
 
 test-cuda: test-cuda-newest test-cuda-legacy
 
-# Megatron-Core cannot be imported with the newest PyTorch.
-test-cuda-newest: venv-cuda
+# Megatron-Core cannot be imported with the newest PyTorch. The gate does not need torchtitan.
+test-cuda-newest: venv-cuda $(if $(filter gate,$(SUITE)),,titan)
 	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(CUDA_VENV)/bin/python -m pytest $(TORCH_UNIT_TESTS) --junitxml=$(JUNIT)/newest-torch.xml
 
