@@ -1,7 +1,7 @@
 """Run one job of the GPU profile, with default flags and a spare node, and check it against torchrun.
 
-A job passes if it exits with code 0, every state equals the baseline's, it recovers once per fault, and the
-guarantee blames the script for nothing.
+A job passes if it exits with code 0, every state equals the baseline's, it recovers once per fault, no
+repeated step is said to differ, and the guarantee blames the script for nothing.
 As an operator would, the campaign exchanges a node that has had a fault once its ranks have left.
 """
 
@@ -54,7 +54,7 @@ NOTICE_STEPS = 2  # an order is for a step that no rank has begun
 
 
 class GpuCampaign:
-    """One job. `totals` counts its faults, and by cause those that lost no step."""
+    """One job. `totals` counts its faults, by cause those that lost no step, and the compared recoveries."""
 
     def __init__(
         self, plan: GpuJobPlan, folder: Path, totals: Counter[str], log: Callable[[str], object]
@@ -90,6 +90,7 @@ class GpuCampaign:
         self._check_recoveries()
         self._check_guarantee()
         self._compare(last_step)
+        self._totals.update(count_comparisons(self._incidents()))
 
     def _environment(self, folder: Path) -> dict[str, str]:
         modules = ("torch.distributed.fsdp", "torch.distributed.tensor", *LIBRARIES[self._plan.script])
@@ -215,6 +216,24 @@ class GpuCampaign:
         compare_with_torchrun(self._folder, self._command, variables, RANKS, last_step)
         self._totals.update(jobs=1, identical=1)
         self._log(f"  identical: {last_step} steps")
+
+
+def count_comparisons(incidents: Sequence[dict]) -> Counter[str]:
+    """Count the recoveries by what they have compared. The job has torchrun's weights, so any difference is false."""
+    counts: Counter[str] = Counter()
+    for incident in incidents:
+        summary = incident.get("comparison", {})
+        assert summary.get("result", "none") in ("none", "equal"), f"a false difference: {incident}"
+        if incident["cause"] != "migration":
+            compared = (
+                "losses"
+                if summary.get("loss_ranks")
+                else "only batches"
+                if summary.get("ranks")
+                else "nothing"
+            )
+            counts.update(["recoveries", f"recoveries that compared {compared}"])
+    return counts
 
 
 def compare_with_torchrun(

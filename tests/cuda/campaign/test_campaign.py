@@ -6,8 +6,9 @@ from collections import Counter
 
 import pytest
 
+from keepstep.core.repeated_step import StepComparison, summarize_comparisons
 from tests.cuda.campaign.plan import FORMS, JOBS, LOST_NODE, NVLINK, GpuFault, GpuJobPlan, draw
-from tests.cuda.campaign.run import GpuCampaign
+from tests.cuda.campaign.run import GpuCampaign, count_comparisons
 
 
 def test_plans_follow_the_trace():
@@ -16,6 +17,32 @@ def test_plans_follow_the_trace():
     causes = Counter(fault.cause for plan in plans for fault in plan.faults)
     assert causes.keys() == FORMS.keys()
     assert causes["GPU"] / causes.total() == pytest.approx(148 / 419, abs=0.02)
+
+
+def incident_with(*results: StepComparison) -> dict:
+    return {
+        "cause": "hardware",
+        "comparison": summarize_comparisons(dict(enumerate(results)), trusts_first=False),
+    }
+
+
+def test_recoveries_are_counted_by_what_they_compared():
+    batches = StepComparison(batches_differ=False)
+    losses = StepComparison(loss_difference=0.0)
+    incidents = [
+        incident_with(),
+        incident_with(batches),
+        incident_with(batches, losses),
+        {"cause": "migration"},
+    ]
+    expected = {f"recoveries that compared {kind}": 1 for kind in ("nothing", "only batches", "losses")}
+    assert count_comparisons(incidents) == {"recoveries": 3, **expected}
+
+
+@pytest.mark.parametrize("difference", [1e-7, 1.0])
+def test_any_difference_of_a_repeated_step_fails_the_job(difference):
+    with pytest.raises(AssertionError, match="a false difference"):
+        count_comparisons([incident_with(StepComparison(loss_difference=difference))])
 
 
 @pytest.mark.timeout(900)
@@ -29,3 +56,4 @@ def test_lightning_under_hydra_loses_no_step(stub, tmp_path):
     totals = Counter()
     GpuCampaign(GpuJobPlan("with_lightning", "fsdp", faults), tmp_path / "job", totals, print).run()
     assert totals["no step lost"] == len(faults)
+    assert totals["recoveries that compared nothing"] < totals["recoveries"] == len(faults)
