@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -74,7 +75,8 @@ def prove(
 
     Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
     reported value and every tensor is compared. An unmodified script also runs under torchrun. Each run is
-    stopped 10 steps after the last fault.
+    stopped 10 steps after the last fault. If an unmodified script is not deterministic, each step that a recovery
+    repeats is compared with its first attempt instead.
     """
     from keepstep.client.views.console import Console
     from keepstep.config.script_check import check_script
@@ -90,7 +92,10 @@ def prove(
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
-    faults = read_faults(kill or (), stop or (), ranks, gpu_errors=gpu_error or (), nans=nan or ())
+    read = functools.partial(
+        read_faults, kill or (), stop or (), ranks, gpu_errors=gpu_error or (), nans=nan or ()
+    )
+    faults = read()
     last_fault = max(fault.step for fault in faults)
     if compare_steps and compare_steps <= last_fault:
         raise UsageError(
@@ -105,6 +110,7 @@ def prove(
         ranks=ranks,
         spares=spares,
         faults=faults,
+        faults_after_loss=read(after_loss=True),
         max_steps=compare_steps or math.inf,
         ignored=frozenset(ignore or ()),
         limit_s=limit,

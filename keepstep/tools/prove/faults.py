@@ -5,8 +5,9 @@ A fault counts as injected only if both its marker file and the resulting incide
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +27,14 @@ def read_faults(
     *,
     gpu_errors: Sequence[str] = (),
     nans: Sequence[str] = (),
+    after_loss: bool = False,
 ) -> list[Fault]:
-    """Parse the --kill, --stop, --gpu-error and --nan options. Raises UsageError, which names the bad option."""
+    """Parse the --kill, --stop, --gpu-error and --nan options. Raises UsageError, which names the bad option.
+
+    With `after_loss`, a fault without `at=` is placed where its step has computed a loss.
+    """
     faults = [
-        _read(f"--{kind}", kind, text, ranks)
+        _read(f"--{kind}", kind, text, ranks, after_loss=after_loss)
         for kind, texts in (("kill", kills), ("stop", stops), (GPU_ERROR, gpu_errors), (NAN_FAULT, nans))
         for text in texts
     ]
@@ -38,7 +43,7 @@ def read_faults(
     return faults
 
 
-def _read(option: str, kind: str, text: str, ranks: int) -> Fault:
+def _read(option: str, kind: str, text: str, ranks: int, *, after_loss: bool) -> Fault:
     try:
         fault = parse_fault(text, kind=kind)
     except ValueError as error:
@@ -49,6 +54,9 @@ def _read(option: str, kind: str, text: str, ranks: int) -> Fault:
         raise UsageError(f"{option}: fault {text!r}: with {ranks} ranks the last one is rank {ranks - 1}")
     if fault.at == "setup" and fault.step != 0:
         raise UsageError(f"{option}: fault {text!r}: at=setup is before the first step and requires step=0")
+    if after_loss and not re.search(r"\bat\s*=", text):
+        # A loss leaves a GPU only at the commit point. The other two kinds can only be injected into a pass.
+        return replace(fault, at="backward" if kind in (GPU_ERROR, NAN_FAULT) else "gate")
     return fault
 
 

@@ -1,7 +1,7 @@
 """Run the baseline jobs and the fault-injected job of `keepstep prove`, and judge the result.
 
 Two baselines are `keepstep run` jobs. An unmodified script has a third one, under torchrun. A run is skipped if the
-earlier ones already decide the result.
+earlier ones already decide the result. If the baselines differ, `repeated_steps` judges the run with faults.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 import re
 import time
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,12 @@ from keepstep.tools.prove.compare import (
 )
 from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections
 from keepstep.tools.prove.record import RunRecord, read_suspects
+from keepstep.tools.prove.repeated_steps import (
+    CONCLUSIONS,
+    RecoveryComparison,
+    describe_incident,
+    judge_recoveries,
+)
 from keepstep.tools.prove.torchrun import record_under_torchrun
 from keepstep.tools.prove.view import ProveView
 
@@ -45,6 +51,8 @@ RUNS = (*BASELINE_RUNS, TORCHRUN_RUN, FAULT_RUN)
 SHOWN_LINE = re.compile(r"keepstep: (generation |incident |error: |warning: |.*: all ranks start at )")
 # The workers' output is not shown, and the proof itself explains a fault that was not injected.
 HIDDEN_TEXTS = (REPEATED, "warning: KEEPSTEP_FAULTS ")
+NOT_INJECTED = "Inconclusive: a fault was not injected."
+RECOVERY_NEEDS = "Recovery needs a surviving replica of every shard (see `keepstep replicas`) and a fault in step 2 or later."
 
 
 class Inconclusive(KeepstepError):  # noqa: N818  # an outcome rather than a bug
@@ -53,7 +61,7 @@ class Inconclusive(KeepstepError):  # noqa: N818  # an outcome rather than a bug
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProofRequest:
-    """The script to test and the faults to inject."""
+    """The script to test and the faults to inject. A comparison of repeated steps uses `faults_after_loss`."""
 
     script: str
     module: bool = False
@@ -61,6 +69,7 @@ class ProofRequest:
     ranks: int
     spares: int
     faults: Sequence[Fault]
+    faults_after_loss: Sequence[Fault]
     ignored: frozenset[str]
     limit_s: float | None
     max_steps: float = math.inf
@@ -71,11 +80,14 @@ class Proof:
     """The result of `keepstep prove`. `identical` is None if it is inconclusive.
 
     `equals_torchrun` is None if that was not compared. For an unmodified script, `torchrun_error` then says why.
+    Only a script that is not `deterministic` has a `comparison`, and its `first_difference` is that of the baselines.
     """
 
     steps: int
     stopped_early: bool = False
+    is_transparent: bool = False
     deterministic: bool = True
+    comparison: RecoveryComparison | None = None
     equals_torchrun: bool | None = None
     torchrun_error: str | None = None
     identical: bool | None = None
@@ -85,6 +97,7 @@ class Proof:
     incidents: list[dict[str, Any]] = field(default_factory=list)
     recomputed_steps: int = 0
     committed_steps_lost: int = 0
+    faulted_exit_code: int = 0
     last_output: str = ""
     suspects: list[dict[str, Any]] = field(default_factory=list)
 
@@ -97,7 +110,7 @@ class Proof:
     @property
     def exit_code(self) -> int:
         if not self.deterministic:
-            return EXIT_NONDETERMINISTIC
+            return EXIT_DIFFERENT if self.identical is False else EXIT_NONDETERMINISTIC
         if self.first_difference is not None or self.lost_progress:
             return EXIT_DIFFERENT
         return EXIT_IDENTICAL if self.identical else EXIT_FAULT_NOT_INJECTED
@@ -109,6 +122,7 @@ class Proof:
             "equals_torchrun": self.equals_torchrun,
             "identical": self.identical,
             "first_difference": None if difference is None else difference.as_json(),
+            "comparison": None if self.comparison is None else asdict(self.comparison),
             "usual_cause": self.cause or None,
             "faults": [injection.as_json() for injection in self.injections],
             "steps": self.steps,
@@ -145,20 +159,33 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
         proof.deterministic = False
         proof.first_difference = difference
         proof.cause = usual_cause(difference, state_agrees=same_state(first, second))
-        return proof
     if any(beyond_the_end(fault, first.steps) for fault in request.faults):
         return proof  # a fault cannot be injected, so further runs would prove nothing
     limit_s = request.limit_s or FAULT_RUN_LIMIT_S + FAULT_RUN_LIMIT_FACTOR * max(
         run.seconds for run in baselines
     )
-    _compare_with_torchrun(request, folder, view, proof, limit_s)
+    calls = RunRecord(folder / BASELINE_RUNS[0] / "calls")
+    calls.poll()
+    proof.is_transparent = bool(calls.digests)  # only transparent mode writes these
+    if proof.is_transparent and proof.deterministic:
+        _compare_with_torchrun(request, calls, folder, view, proof, limit_s)
     if proof.equals_torchrun is False:
         proof.identical = False
         return proof
+    faults = request.faults_after_loss if proof.is_transparent and not proof.deterministic else request.faults
     view.begin("with faults", first.steps)
-    faulted = _run(request, folder / FAULT_RUN, view, limit_s=limit_s, faults=request.faults)
+    faulted = _run(request, folder / FAULT_RUN, view, limit_s=limit_s, faults=faults)
+    proof.injections = find_injections(faults, folder / FAULT_RUN, faulted.incidents)
+    proof.suspects = read_suspects(folder / BASELINE_RUNS[0], folder / FAULT_RUN)
+    _judge(proof, first, faulted)
+    return proof
+
+
+def _judge(proof: Proof, baseline: RunRecord, faulted: FinishedRun) -> None:
+    """Record in `proof` the result of the run with faults. Raises Inconclusive if it failed before any."""
     proof.incidents = faulted.incidents
-    proof.injections = find_injections(request.faults, folder / FAULT_RUN, faulted.incidents)
+    proof.faulted_exit_code = faulted.exit_code
+    proof.last_output = faulted.last_output
     twice = recomputation(faulted.record.lines)
     proof.recomputed_steps = max(twice.recomputed_steps, _sum(faulted.incidents, "steps_recomputed"))
     proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(faulted.incidents, "steps_lost"))
@@ -167,29 +194,28 @@ def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
             f"the run with faults exited with code {faulted.exit_code} before any fault was injected; "
             f"its last output:\n{faulted.last_output}"
         )
+    if not proof.deterministic:
+        proof.comparison = judge_recoveries(
+            faulted.incidents, proof.injections, has_failed=faulted.exit_code != 0 or proof.lost_progress
+        )
+        proof.identical = False if proof.comparison.is_failure else None
+        return
     if faulted.exit_code != 0:
-        proof.last_output = faulted.last_output
         proof.first_difference = RunDifference(
             what="exit", name="exit code", expected="0", found=str(faulted.exit_code)
         )
     else:
-        proof.first_difference = _compare(first, faulted.record, deaths(faulted.incidents))
-    proof.suspects = read_suspects(folder / BASELINE_RUNS[0], folder / FAULT_RUN)
+        proof.first_difference = _compare(baseline, faulted.record, deaths(faulted.incidents))
     if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
     elif all(injection.injected for injection in proof.injections):
         proof.identical = True
-    return proof
 
 
 def _compare_with_torchrun(
-    request: ProofRequest, folder: Path, view: ProveView, proof: Proof, limit_s: float
+    request: ProofRequest, protected: RunRecord, folder: Path, view: ProveView, proof: Proof, limit_s: float
 ) -> None:
-    """Record in `proof` whether the first baseline equals a run without Keepstep."""
-    protected = RunRecord(folder / BASELINE_RUNS[0] / "calls")
-    protected.poll()
-    if not protected.digests:  # only transparent mode writes these
-        return
+    """Record in `proof` whether the first baseline's calls, `protected`, equal those of a run without Keepstep."""
 
     def is_enough(record: RunRecord) -> bool:
         view.reached(record.steps)
@@ -305,32 +331,21 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
     """Describe the result for the user. The first line is the conclusion."""
     difference = proof.first_difference
     if not proof.deterministic:
-        return [
-            "The script is not deterministic: two baseline runs differ, so recovery cannot be verified.",
-            f"first difference: {difference}",
-            f"usual cause:      {proof.cause}",
-        ]
+        return _describe_nondeterministic(proof)
     if proof.equals_torchrun is False:
         return [
             "Not identical: even without faults, the script's results differ from those under torchrun.",
             f"first difference: {difference}, counting each call of optimizer.step() as a step",
             "Unless the script depends on its launcher's variables, report this to Keepstep's maintainers.",
         ]
-    missed = [why for injection in proof.injections if (why := injection.why_not_injected(proof.steps))]
-    cost = (
-        f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
-        f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
-    )
+    missed = _describe_missed(proof)
+    cost = _describe_cost(proof)
     reasons = [
         f"  {incident.get('reason', '')}"
         + (f" (unverified at the time: {why})" if (why := incident.get("unverified")) else "")
         for incident in proof.incidents
     ]
-    suspects = [
-        f"suspect: `{one['name']}` is not registered and carries state across iterations of the loop at "
-        f"{one['location']}. {one['fix']}"
-        for one in proof.suspects
-    ]
+    suspects = _describe_suspects(proof)
     if difference is not None and difference.what == "exit":
         return [
             f"Not identical: with faults, the run exits with code {difference.found}.",
@@ -347,10 +362,10 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
             cost,
             *reasons,
             *missed,
-            "Recovery needs a surviving replica of every shard (see `keepstep replicas`) and a fault in step 2 or later.",
+            RECOVERY_NEEDS,
         ]
     if not proof.identical:
-        return ["Inconclusive: a fault was not injected.", *missed]
+        return [NOT_INJECTED, *missed]
     if proof.equals_torchrun:
         reasons.append("The baseline equals a run under torchrun, without Keepstep.")
     if proof.torchrun_error is not None:
@@ -369,4 +384,53 @@ def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
             if proof.stopped_early
             else []
         ),
+    ]
+
+
+def _describe_nondeterministic(proof: Proof) -> list[str]:
+    comparison = proof.comparison
+    missed = _describe_missed(proof)
+    if comparison is None or (missed and not comparison.is_failure):
+        lines = [NOT_INJECTED]
+        advice = None
+    else:
+        lines = [CONCLUSIONS[comparison.result]]
+        advice = (
+            RECOVERY_NEEDS if proof.lost_progress else comparison.advice(is_transparent=proof.is_transparent)
+        )
+    if proof.incidents:
+        lines.append(_describe_cost(proof))
+    for incident in proof.incidents:
+        lines += describe_incident(incident)
+    lines += missed + _describe_suspects(proof)
+    if advice is not None:
+        lines.append(advice)
+    lines += [
+        "The script is not deterministic: two baseline runs differ, so no run can be compared with them.",
+        f"first difference: {proof.first_difference}",
+        f"usual cause:      {proof.cause}",
+    ]
+    if code := proof.faulted_exit_code:
+        lines += for_log(
+            f"With faults, the run exits with code {code}; its last output:\n{proof.last_output}"
+        )
+    return lines
+
+
+def _describe_missed(proof: Proof) -> list[str]:
+    return [why for injection in proof.injections if (why := injection.why_not_injected(proof.steps))]
+
+
+def _describe_cost(proof: Proof) -> str:
+    return (
+        f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
+        f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
+    )
+
+
+def _describe_suspects(proof: Proof) -> list[str]:
+    return [
+        f"suspect: `{suspect['name']}` is not registered and carries state across iterations of the loop at "
+        f"{suspect['location']}. {suspect['fix']}"
+        for suspect in proof.suspects
     ]

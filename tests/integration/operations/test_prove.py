@@ -177,12 +177,43 @@ def test_script_that_needs_keepstep_is_proven_with_a_warning(tmp_path: Path, mon
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_nondeterministic_script_is_reported_before_any_fault(small: str, tmp_path: Path) -> None:
+def test_nondeterministic_model_aware_script_recovers_without_a_comparison(
+    small: str, tmp_path: Path
+) -> None:
     kept = tmp_path / "kept"
-    code, result, output = prove(*ONE_RANK, "--kill", "rank=0,step=4", "--keep", str(kept), small, "unseeded")
+    code, result, output = prove("--kill", "rank=0,step=4,at=gate", "--keep", str(kept), small, "unseeded")
     assert (code, result["deterministic"], result["identical"]) == (3, False, None), output
     assert result["first_difference"]["step"] == 0 and result["first_difference"]["name"] == "loss"
-    assert "torch.manual_seed" in result["usual_cause"] and not (kept / "with-faults").exists()
+    assert "torch.manual_seed" in result["usual_cause"] and result["faults"][0]["struck"]
+    assert result["comparison"] == {"result": "none", "ranks": 0, "loss_difference": None}
+    assert "Model-aware mode does not compare" in output
+
+
+def prove_noisy(folder: Path, faults: list[str], *cases: str) -> tuple[int, dict[str, Any], str]:
+    script = str(SCRIPT.with_name("noisy_backward.py"))
+    return prove(*faults, "--keep", str(folder / "kept"), script, *cases)
+
+
+@pytest.mark.timeout(300)
+def test_noisy_backward_repeats_its_losses_after_each_kind_of_fault(tmp_path: Path) -> None:
+    faults = [
+        "--kill=rank=1,step=5",
+        "--stop=rank=0,step=9",
+        "--gpu-error=rank=1,step=13",
+        "--nan=rank=0,step=17",
+    ]
+    code, result, output = prove_noisy(tmp_path, [*faults, "--spares=2"])
+    assert (code, result["deterministic"], result["identical"]) == (3, False, None), output
+    assert result["comparison"] == {"result": "equal", "ranks": 1, "loss_difference": 0.0}, output
+    assert [incident["bit_exact"] for incident in result["incidents"]] == [False] * len(faults)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("case", "expected"), [("hidden", (1, "different")), ("unseeded", (3, "equal"))])
+def test_hidden_state_is_told_from_noise(tmp_path: Path, case: str, expected: tuple[int, str]) -> None:
+    code, result, output = prove_noisy(tmp_path, ["--kill=rank=1,step=7"], case)
+    assert (code, result["comparison"]["result"]) == expected, output
+    assert not result["deterministic"] and "compared 1 rank" in output
 
 
 @pytest.mark.integration

@@ -12,11 +12,13 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.client.views.console import Console
 from keepstep.core.faults import parse_fault
+from keepstep.core.repeated_step import StepComparison, summarize_comparisons
 from keepstep.errors import UsageError
 from keepstep.tools.prove import runs
 from keepstep.tools.prove.compare import Death, RunDifference, first_difference, usual_cause
 from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections, read_faults
 from keepstep.tools.prove.record import RunRecord
+from keepstep.tools.prove.repeated_steps import RecoveryComparison, judge_recoveries
 from keepstep.tools.prove.runs import (
     FinishedRun,
     Inconclusive,
@@ -29,6 +31,15 @@ from keepstep.tools.prove.view import ProveView
 from tests.unit.tools.prove_records import read_record
 
 STEPS = 5
+INCIDENT = {
+    "number": 1,
+    "reason": "rank 1 died",
+    "resolution": "rebuilt",
+    "bit_exact": True,
+    "steps_recomputed": 1,
+    "steps_lost": 0,
+    "victims": [{"worker": 1, "rank": 1, "step": 2}],
+}
 Change = Callable[[int, dict[str, object]], dict[str, object] | None]
 
 
@@ -246,16 +257,12 @@ def prove_with(
     faulted_exit: int = 0,
     injected: bool = True,
     faults: tuple[str, ...] = ("rank=1,step=2",),
+    incident: Mapping[str, object] = INCIDENT,
 ) -> Proof:
-    """Run the proof with fake jobs."""
-    incidents = [
-        {
-            "number": 1,
-            "steps_recomputed": 1,
-            "steps_lost": 0,
-            "victims": [{"worker": 1, "rank": 1, "step": 2}],
-        }
-    ]
+    """Run the proof with fake jobs. They are in transparent mode if the incident has a comparison."""
+    incidents = [dict(incident)]
+    if "comparison" in incident:
+        write_run(tmp_path / "undisturbed-1" / "calls")
 
     def fake_run(
         request: ProofRequest, run_dir: Path, view: ProveView, *, limit_s: float, **given: object
@@ -285,6 +292,7 @@ def request_for(*faults: str) -> ProofRequest:
         ranks=2,
         spares=1,
         faults=read_faults(faults, [], 2),
+        faults_after_loss=read_faults(faults, [], 2, after_loss=True),
         ignored=frozenset(),
         limit_s=None,
     )
@@ -304,15 +312,77 @@ def test_equal_runs_with_injected_fault_are_identical(
     assert body["faults"][0]["struck"] and body["first_difference"] is None and len(body["incidents"]) == 1
 
 
-def test_nondeterministic_script_skips_the_run_with_faults(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    proof = prove_with(tmp_path, monkeypatch, second=at(0, 1, "value", loss=3.0))
-    assert (proof.exit_code, proof.deterministic, proof.identical) == (3, False, None)
-    assert "so recovery cannot be verified" in result_text(
-        proof
-    ) and "'loss' in step 1 on rank 0" in result_text(proof)
-    assert not (tmp_path / "with-faults").exists()
+NOISE = at(0, 1, "value", loss=3.0)
+
+
+def compared(*, trusts_first: bool = True, **values: object) -> dict[str, object]:
+    """Return an incident in transparent mode whose lost rank has these values of a `StepComparison`."""
+    by_rank = {1: StepComparison(**values)} if values else {}
+    return {**INCIDENT, "comparison": summarize_comparisons(by_rank, trusts_first=trusts_first)}
+
+
+EQUAL = compared(loss_difference=0.0)
+
+
+@pytest.mark.parametrize(
+    ("incident", "code", "result", "text"),
+    [
+        (EQUAL, 3, "equal", "compared 1 rank: losses equal"),
+        (EQUAL | {"bit_exact": False, "unverified": "no drill"}, 3, "equal", "no drill"),
+        (compared(loss_difference=1e-4), 3, "close", "0.01%"),
+        (compared(loss_difference=0.3), 1, "different", "30%"),
+        (compared(), 3, "none", "Not compared"),
+        (compared(batches_differ=False), 3, "inconclusive", "--kill without at="),
+        (EQUAL | {"bit_exact": False, "inexact_reason": "a file changed"}, 1, "inexact", "a file changed"),
+        (EQUAL | {"resolution": "rollback"}, 1, "failed", "Not recovered"),
+        (INCIDENT, 3, "none", "Model-aware mode does not compare"),
+    ],
+)
+def test_nondeterministic_script_is_judged_by_its_repeated_step(
+    tmp_path, monkeypatch, incident, code, result, text
+):
+    proof = prove_with(tmp_path, monkeypatch, second=NOISE, incident=incident)
+    body = proof.as_json()
+    assert (proof.exit_code, body["deterministic"], body["comparison"]["result"]) == (code, False, result)
+    assert body["identical"] is (False if code == 1 else None)
+    assert body["faults"][0]["at"] == ("random" if incident is INCIDENT else "gate")
+    assert text in result_text(proof) and "'loss' in step 1 on rank 0" in result_text(proof)
+
+
+def test_nondeterministic_script_that_fails_after_an_equal_step_is_not_recovered(tmp_path, monkeypatch):
+    proof = prove_with(tmp_path, monkeypatch, second=NOISE, incident=EQUAL, faulted_exit=7)
+    assert (proof.exit_code, proof.comparison.result) == (1, "failed")
+    assert "exits with code 7" in result_text(proof) and "the end" in result_text(proof)
+
+
+@pytest.mark.parametrize(("step", "result"), [(3, "none"), (99, None)])
+def test_missed_fault_of_a_nondeterministic_script_is_no_agreement(tmp_path, monkeypatch, step, result):
+    faults = ("rank=1,step=2", f"rank=0,step={step}")
+    proof = prove_with(tmp_path, monkeypatch, second=NOISE, incident=EQUAL, faults=faults)
+    assert (proof.exit_code, proof.comparison and proof.comparison.result) == (3, result)
+    assert result_text(proof).startswith("Inconclusive: a fault was not injected")
+
+
+def test_worst_of_several_recoveries_counts():
+    incidents = [EQUAL, compared(), compared(loss_difference=1e-4)]
+    expected = RecoveryComparison(result="none", ranks=0, loss_difference=1e-4)
+    assert judge_recoveries(incidents, [], has_failed=False) == expected
+
+
+@pytest.mark.parametrize(
+    ("fault", "result"),
+    [("kind=gpu-error", "different"), ("kind=nan,at=backward", "different"), ("kind=nan", "inconclusive")],
+)
+def test_only_a_nan_in_forward_excuses_a_clear_difference(fault, result):
+    injection = Injection(fault=parse_fault(f"rank=1,step=2,{fault}"), worker=1, incident=1)
+    incident = compared(loss_difference=0.3, trusts_first=False)
+    assert judge_recoveries([incident], [injection], has_failed=False).result == result
+
+
+def test_only_faults_without_a_position_move_after_the_loss():
+    texts = ["rank=0,step=3", "rank=0,step=3, at = forward"]
+    faults = read_faults(texts, texts, 2, gpu_errors=texts, nans=texts, after_loss=True)
+    assert [fault.at for fault in faults] == ["gate", "forward"] * 2 + ["backward", "forward"] * 2
 
 
 def test_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
