@@ -58,6 +58,7 @@ NOT_DRILLED_HERE = {
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "dated_checkpoints.py": "drilled in test_rotation.py",
+    "prefetching.py": "drilled in test_prefetchers.py",
     "resumes_itself.py": "is unprotected on purpose",
     "debugged.py": "waits for input on purpose",
     "descriptors.py": "drilled in test_descriptors.py",

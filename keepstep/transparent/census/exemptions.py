@@ -10,6 +10,7 @@ import functools
 import sys
 from types import FunctionType
 
+from keepstep.transparent.snapshot.kinds.selected_variables import REPLACED_METHODS
 from keepstep.transparent.snapshot.modules import type_name
 
 _COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/interpreter/compiler.py"
@@ -121,7 +122,9 @@ def has_exempt_objects(module: str) -> bool:
 
 def is_made_on_first_use(name: str, value: object) -> bool:
     """Return whether a class gets this attribute with its first instance, like PyTorch's `step` wrapper."""
-    if type_name(type(value)) in _made_on_first_use:
+    if type_name(type(value)) in _made_on_first_use or (
+        type(value) is FunctionType and value in REPLACED_METHODS
+    ):
         return True
     return name == "step" and type(value) is FunctionType and vars(value).get("hooked") is True
 

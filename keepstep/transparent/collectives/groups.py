@@ -7,8 +7,8 @@ import functools
 import inspect
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -29,6 +29,18 @@ from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup, reg
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
 from keepstep.worker.process.devices import default_gpu_index
 from keepstep.worker.process.torch_internals import RELEASE
+
+_threads_without_peers: set[int] = set()
+
+
+@contextmanager
+def collectives_forbidden() -> Iterator[None]:
+    """Make this thread's collectives raise, while it runs code of the script that the other ranks do not run."""
+    _threads_without_peers.add(threading.get_ident())
+    try:
+        yield
+    finally:
+        _threads_without_peers.discard(threading.get_ident())
 
 
 class Mode(enum.Enum):
@@ -77,6 +89,8 @@ class LoggedGroup(ForwardingGroup):
         self._table = table
 
     def collective(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        if _threads_without_peers and threading.get_ident() in _threads_without_peers:
+            raise UsageError(f"{name}: the other ranks take no part in this collective")
         if name == "barrier":
             arguments = (self._on_cpu(arguments[0]),)
         if self._batches and (batch := self._batches.get(threading.get_ident())):

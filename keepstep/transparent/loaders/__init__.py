@@ -1,4 +1,4 @@
-"""Makes DataLoader iterators with worker processes restorable. See README.md.
+"""Makes DataLoader iterators with worker processes, and loaders that prefetch in threads, restorable. See README.md.
 
 Tests: `tests/unit/transparent/loaders/` and `tests/transparent/test_data.py`.
 """

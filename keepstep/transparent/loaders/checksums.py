@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from keepstep.transparent.snapshot.layout import layout_of, read_slot
+
 BLOCKS, BLOCK_BYTES = 16, 1024
 MAX_VALUES = 256  # visited per batch
 MAX_WIDTH = 32  # visited per container
@@ -40,18 +42,18 @@ def memory_checksum(address: int, size: int) -> int:
     return zlib.crc32(b"".join([ctypes.string_at(start, BLOCK_BYTES) for start in starts]))
 
 
-def batch_checksum(batch: object) -> int | None:
+def batch_checksum(batch: object, *, with_slots: bool = False) -> int | None:
     """Return a checksum of a batch's arrays, numbers and strings, or None if it cannot be read.
 
-    Other objects count by their attributes.
+    Other objects count by their attributes. The checksums of loader workers in stored checkpoints are without slots.
     """
     try:
-        return _batch_checksum(batch)
+        return _batch_checksum(batch, with_slots)
     except Exception:  # an unusual object must not stop the training
         return None
 
 
-def _batch_checksum(batch: object) -> int:
+def _batch_checksum(batch: object, with_slots: bool) -> int:
     checksum, waiting = 0, deque([batch])
     for _ in range(MAX_VALUES):
         if not waiting:
@@ -75,6 +77,8 @@ def _batch_checksum(batch: object) -> int:
         else:
             fields = value if issubclass(kind, dict) else getattr(value, "__dict__", {})
             waiting.extend(islice(fields.values(), MAX_WIDTH))
+            if with_slots and (layout := layout_of(kind)) is not None:
+                waiting.extend(read_slot(slot, value) for slot in layout.slots)
         checksum = zlib.crc32(text, checksum)
     return checksum
 

@@ -12,7 +12,7 @@ from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders import discovery, scope
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
@@ -35,6 +35,7 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
     register_rule("multiprocessing.context.BaseContext", ContextRule())
     register_rule(SharedValue, SharedValueRule())
     scope.in_rank = applies
+    discovery.install()
 
     def on_subclass(cls: type, /, **options: Any) -> None:
         super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[misc]

@@ -102,7 +102,7 @@ def after_restore() -> str | None:
             source.resume()
         doubt = "; ".join(filter(None, [source.catch_up() for source in sources]))
     except Exception as error:  # the script gets the error too, if it still uses that loader
-        doubt = f"a DataLoader or streaming dataset could not be restarted ({error!r})"
+        doubt = f"a loader or streaming dataset could not be restarted ({error!r})"
     if doubt:
         print(f"keepstep: warning: {doubt}", file=sys.stderr, flush=True)
     return doubt or None

@@ -10,3 +10,5 @@ in_worker = False
 is_recording = True
 #: Returns whether this process is a rank in transparent mode. `loaders.install` sets it.
 in_rank: Callable[[], bool] = lambda: False  # noqa: E731
+#: Gets each batch that a prefetching loader hands to the script.
+on_batch: Callable[[object], None] = lambda batch: None  # noqa: E731

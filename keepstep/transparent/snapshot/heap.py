@@ -295,10 +295,18 @@ class Heap:
             capture.unread = functools.partial(self._stack.without_unread, frames[0])
         try:
             for walks in range(1, _MAX_WALKS + 1):
+                if not self._isolated:
+                    self._threads.prepare_loaders(walker)
                 root = Scope("", self._roots(frames, extra))
                 alive = walker.walk(root, births, between_phases)
                 self._root = id(root)
                 between_phases = None
+                # This comes first, so that nothing is adopted or worked around for the inside of such a loader.
+                may_take_over = with_storages and not self._isolated and walks < _MAX_WALKS
+                if may_take_over and self._threads.take_over_loaders(walker, self._root):
+                    continue
+                if walks > 1:
+                    walker.added.intersection_update(walker.keys())
                 has_adopted = with_storages and self._adopt_shared(
                     [walker.added, *capture.bulk.new_addresses()]
                 )
@@ -411,6 +419,7 @@ class Heap:
     def adopt_roots_of(self, image: Image) -> None:
         """Adopt the library globals that `image` holds, as far as this process has imported their modules."""
         self.adopted.update((module, name) for module, name in adoptions(image) if module in sys.modules)
+        self._threads.loaders.follow(image, is_restoring=False)
 
     def _adopt_shared(self, addresses: list[Set[int]]) -> bool:
         """Call `after_walk`, and return whether it has adopted anything."""
@@ -474,7 +483,11 @@ class Heap:
     def _restore(self, image: Image, frames: Sequence[FrameType]) -> object:
         if image.site != self._stack.site(frames):
             raise RestoreError("the script is at another call of optimizer.step()")
-        leftovers = [] if self._isolated else self._threads.await_leftovers(image.header.omissions)
+        leftovers: list[str] = []
+        if not self._isolated:
+            self._threads.loaders.follow(image, is_restoring=True)
+            self._threads.await_loaders()
+            leftovers = self._threads.await_leftovers(image.header.omissions)
         self._import_roots(image)
         walker = self._walker
         alive = self._walk(frames, None, with_storages=False)

@@ -58,11 +58,18 @@ _HARMLESS = {
 }
 _HARMLESS_PREFIXES = tuple(f"{name}." for names in _HARMLESS.values() for name in names.split())
 # These run other people's code.
-_WRAPPERS = ("keepstep.patching.", "keepstep.transparent.process.executor_tasks.")
+_WRAPPERS = (
+    "keepstep.patching.",
+    "keepstep.transparent.loaders.discovery.",
+    "keepstep.transparent.process.executor_tasks.",
+)
 _TIMER = "Timer.run"
 _EVENT_LOOP = "BaseEventLoop.run_forever"
 _POOL_MODULES = ("concurrent.futures.thread", "multiprocessing.pool")
-_FIX = "Use a torch.utils.data.DataLoader with num_workers > 0 instead."
+_FIX = (
+    "Use a torch.utils.data.DataLoader with num_workers > 0 instead, or iterate over a loader that starts the thread "
+    "itself and has state_dict() and load_state_dict()."
+)
 _CHANGE_FIX = "If the training depends on it, change it in the training loop instead"
 _FIXES = {"monai": "Use monai.data.DataLoader with num_workers > 0 instead."}
 
@@ -70,7 +77,7 @@ _VIEW_TYPES = ("numpy.ndarray", "torch.Tensor", "torch.nn.parameter.Parameter")
 
 
 @functools.cache
-def _is_harmless(module: str) -> bool:
+def is_harmless(module: str) -> bool:
     return f"{module}.".startswith(_HARMLESS_PREFIXES) and not f"{module}.".startswith(_WRAPPERS)
 
 
@@ -78,7 +85,7 @@ def relevant_frames(frames: list[FrameType]) -> list[FrameType]:
     """Return the frames that tell what a thread does. An idle worker of a pool has none."""
     relevant = []
     for frame in frames:
-        if _is_harmless(str(frame.f_globals.get("__name__"))):
+        if is_harmless(str(frame.f_globals.get("__name__"))):
             break
         if is_searched(frame.f_globals) or frame.f_code.co_qualname in (_TIMER, _EVENT_LOOP):
             relevant.append(frame)
@@ -162,6 +169,8 @@ class ThreadSurvey:
         omissions: What the threads may change.
         prefetching: The problem of each thread that prefetches, by its identifier.
         changing: The reason for each thread that causes an omission.
+        loader_threads: The threads of the loaders that are restored through their own methods. They may change
+            `loader_objects`, the addresses of those loaders and their parts.
     """
 
     _walker: HeapWalker
@@ -170,6 +179,8 @@ class ThreadSurvey:
         self.omissions: tuple[str, ...] = ()
         self.prefetching: dict[int, Problem] = {}
         self.changing: dict[int, str] = {}
+        self.loader_threads: set[int] = set()
+        self.loader_objects: set[int] = set()
         self._root = 0
         self._signature: object = None
         self._age = 0  # in captures since the signature has changed
@@ -188,6 +199,13 @@ class ThreadSurvey:
         """Make the next `update` survey the threads."""
         self._signature = None
 
+    def forget(self, idents: Collection[int]) -> None:
+        """Drop the problems of threads that have become `loader_threads`."""
+        for ident in self.prefetching.keys() & idents:
+            self._lasting.pop(self.prefetching[ident], None)
+        self._places.clear()
+        self.expire()
+
     def update(
         self,
         walker: HeapWalker,
@@ -203,7 +221,9 @@ class ThreadSurvey:
             restored: The code of the frames that are in the snapshot.
         """
         relevant = {ident: found for ident, frames in stacks.items() if (found := relevant_frames(frames))}
-        signature = [frames[0].f_code for frames in relevant.values()], len(walker.native)
+        # The pool of a loader has other busy threads at every capture.
+        codes = [frames[0].f_code for ident, frames in relevant.items() if ident not in self.loader_threads]
+        signature = codes, len(walker.native)
         self._age = self._age + 1 if signature == self._signature else 0
         self._signature = signature
         # A new thread may not have set its variables yet, so the next capture looks again.
@@ -246,7 +266,7 @@ class ThreadSurvey:
             elif frame.f_code.co_qualname == _EVENT_LOOP:
                 tasks = sys.modules["asyncio"].all_tasks(variables_of(frame)["self"])
                 callbacks += [task.get_coro() for task in tasks]
-        callbacks = [callback for callback in callbacks if not _is_harmless(_module_of(callback))]
+        callbacks = [callback for callback in callbacks if not is_harmless(_module_of(callback))]
         frames = [frame for frame in relevant if is_searched(frame.f_globals)]
         effects = ThreadEffects(frames, callbacks, {}, restored)
         return _Subject(thread, stack, relevant[0].f_code, package_of(relevant[0].f_globals), effects)
@@ -270,7 +290,7 @@ class ThreadSurvey:
             if (
                 is_searched(namespace)
                 and not is_user_namespace(namespace)
-                and not _is_harmless(_module_of(run))
+                and not is_harmless(_module_of(run))
             ):
                 effects = ThreadEffects([], [run], {"self": thread}, ())
                 subjects[id(thread)] = _Subject(thread, [], run.__code__, package_of(namespace), effects)
@@ -299,8 +319,10 @@ class ThreadSurvey:
                 subject.shared.append((views.pop(memory), id(obj)))
 
     def _judge(self, subjects: dict[int, _Subject], from_setup: Collection[threading.Thread]) -> None:
-        for subject in subjects.values():
+        for ident, subject in subjects.items():
             self._find_shared(subject)
+            if ident in self.loader_threads:
+                subject.shared = [(obj, key) for obj, key in subject.shared if key not in self.loader_objects]
         drained = set[int]().union(*(subject.drained() for subject in subjects.values()))
         for ident, subject in subjects.items():
             if (problem := self._prefetch_problem(subject, drained)) is not None:
@@ -402,7 +424,7 @@ class ThreadSurvey:
         name = class_location(iterator_class)[1]
 
         def is_maker(cls: type) -> bool:
-            method = class_attribute(cls, "__iter__")
+            method = inspect.unwrap(class_attribute(cls, "__iter__"))
             return type(method) is FunctionType and name in method.__code__.co_names
 
         return list(map(id, self._walker.instances(is_maker)))

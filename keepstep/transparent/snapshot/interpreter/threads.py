@@ -21,6 +21,7 @@ from keepstep import clock
 from keepstep.transparent import sandbox
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.images.image import Image
 from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.snapshot.interpreter.thread_effects import is_searched
 from keepstep.transparent.snapshot.interpreter.thread_survey import (
@@ -41,7 +42,7 @@ _START_S, _RESTORE_S, _POLL_S = 0.2, 30.0, 0.002
 _LEFTOVER_S = 2.0  # for a warm-up's thread to end, if it had ended on the lost rank
 _FIX = (
     "Start it before training, and let it wait in one Queue.get() or Event.wait() during optimizer.step(). "
-    "Prefetch with a DataLoader's workers."
+    "Prefetch with a DataLoader's workers, or in a loader that has state_dict() and load_state_dict()."
 )
 # Keepstep's threads run the user's code only to read a tensor subclass, to finalize an object, or for a collective's
 # callback, which the commit point waits for.
@@ -115,7 +116,10 @@ def _frames_up_to(top: FrameType | None) -> list[FrameType]:
 
 
 def _user_stacks() -> dict[int, list[FrameType]]:
-    return {ident: frames for ident, stack in _other_stacks().items() if (frames := _user_frames(stack))}
+    stacks = _other_stacks()
+    for ident in HelperThreads.loaders.threads(ruled=True):
+        stacks.pop(ident, None)
+    return {ident: frames for ident, stack in stacks.items() if (frames := _user_frames(stack))}
 
 
 def _is_scripts_own(stack: list[FrameType]) -> bool:
@@ -131,8 +135,29 @@ def _poll(condition: Callable[[], bool], timeout_s: float) -> bool:
     return holds
 
 
+class LoaderThreads:
+    """The loaders that have threads, and that a rule can restore through their own methods. This base knows none."""
+
+    def prepare(self) -> list[object]:
+        """Before a walk: return the objects to which that rule applies. It may run their code."""
+        return []
+
+    def threads(self, *, ruled: bool) -> set[int]:
+        """Return the threads of the loaders to which the rule applies, or those of the others."""
+        return set()
+
+    def take_over(self, idents: Collection[int]) -> bool:
+        """Apply the rule to a loader that has one of these threads. Return whether there was one."""
+        return False
+
+    def follow(self, image: Image, *, is_restoring: bool) -> None:
+        """Apply the rule to the same classes as the process that has captured `image`."""
+
+
 class HelperThreads:
     """Reads and writes the frames of idle threads. Use it on the training thread, with the collector paused."""
+
+    loaders = LoaderThreads()
 
     def __init__(self, stack: Stack) -> None:
         self._stack = stack
@@ -169,8 +194,37 @@ class HelperThreads:
             is_feeding = ident not in self._sites and any(frame.f_code is _PUT for frame in stacks[ident])
             if _is_scripts_own(stacks[ident]) and not is_feeding:
                 del stacks[ident]
+        self._survey.loader_threads = self.loaders.threads(ruled=True)
         self._survey.update(walker, root, stacks, self._codes, self._from_setup or ())
         return self._survey.omissions
+
+    def prepare_loaders(self, walker: HeapWalker) -> None:
+        """Call before each walk."""
+        objects = self.loaders.prepare()
+        self._survey.loader_objects = set(map(id, objects))
+        if copied := {id(obj) for obj in objects if walker.kind_at(obj) not in (None, "rule")}:
+            walker.invalidate(copied)
+            self._survey.forget(self.loaders.threads(ruled=True))
+
+    def take_over_loaders(self, walker: HeapWalker, root: int) -> bool:
+        """After a walk: return whether a loader whose threads keep it from being copied has got a rule."""
+        if not self.loaders.threads(ruled=False):
+            return False
+        self.survey(walker, root)
+        busy = self._functions.keys() - self._sources.keys()
+        return self.loaders.take_over({*busy, *self._survey.prefetching, *self._survey.changing})
+
+    def await_loaders(self) -> None:
+        """Let the warm-up's loaders fill their queues. Loading a state may not stop the threads that do so."""
+
+        def are_idle() -> bool:
+            stacks = _other_stacks()
+            of_loaders = [stacks[ident] for ident in self.loaders.threads(ruled=True) & stacks.keys()]
+            return all(
+                stack[-1].f_code is _CONDITION_WAIT or not relevant_frames(stack) for stack in of_loaders
+            )
+
+        _poll(are_idle, _LEFTOVER_S)
 
     def problems(self, is_established: Callable[[int], bool]) -> list[Problem]:
         """Return the threads that the last `read` has not made restorable."""

@@ -34,6 +34,7 @@ from keepstep.transparent.snapshot.kinds.selected_variables import (
     module_variables,
     special_class_variables,
     special_variables,
+    without_wrappers,
 )
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import (
@@ -217,7 +218,7 @@ class Classes(ObjectKind):
                 if namespace_of(obj).get(name, EMPTY) is not value:
                     type.__setattr__(obj, name, value)
         for variables in restore.values(node.children):
-            own = namespace_of(obj)
+            own = without_wrappers(namespace_of(obj))
             # The metaclasses of ctypes reject the methods of `type`.
             metaclass: Any = type(obj) if issubclass(obj, ctypes.Structure | ctypes.Union) else type
             for name in class_variables(own).keys() - variables.keys():

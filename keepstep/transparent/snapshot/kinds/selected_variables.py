@@ -38,6 +38,20 @@ _DESCRIPTORS = (
     _CTYPES_FIELD,
     type(namedtuple("_Sample", "field").field),  # type: ignore[attr-defined]
 )
+#: Keepstep's wrappers in classes, each with what the class itself had under that name, or None. A rank may have one
+#: that its replacement lacks, so snapshots and the census look through them.
+REPLACED_METHODS: dict[object, object] = {}
+
+
+def without_wrappers(namespace: Any) -> dict[str, Any]:
+    """Return the variables of a class as they are without `REPLACED_METHODS`."""
+    variables = dict(namespace)
+    for name, value in list(variables.items()) if REPLACED_METHODS else ():
+        if type(value) is FunctionType and value in REPLACED_METHODS:
+            variables[name] = REPLACED_METHODS[value]
+            if variables[name] is None:
+                del variables[name]
+    return variables
 
 
 def module_variables(namespace: dict[str, Any]) -> dict[str, Any]:
@@ -56,7 +70,7 @@ def class_variables(namespace: Any) -> dict[str, Any]:
     """Return the data and the plain methods of a class."""
     return {
         name: value
-        for name, value in list(namespace.items())
+        for name, value in without_wrappers(namespace).items()
         if type(value) not in _DESCRIPTORS
         and name != "__annotate_func__"  # its closure must keep the real dict of the class
         and not (name == "_fields_" and _CTYPES_FIELD in map(type, namespace.values()))  # it cannot change

@@ -1,0 +1,198 @@
+"""`PositionLog`: the saved positions of a prefetching loader, and the checksums of the batches since the oldest one."""
+
+from __future__ import annotations
+
+import threading
+import time
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+from typing import Any, NamedTuple
+
+import torch
+
+from keepstep import clock
+from keepstep.transparent.collectives.groups import collectives_forbidden
+from keepstep.transparent.loaders.checksums import batch_checksum
+from keepstep.transparent.loaders.packing import pack
+from keepstep.transparent.loaders.worker import BYTES_PER_S, CHECKPOINT_MESSAGES, FREE_COST_S, WORK_PER_COST
+from keepstep.worker.process.devices import has_current_context
+
+MAX_POSITION_BYTES = 128 << 20
+MAX_POSITIONS = 3
+MAX_FAILED_SAVES = 3  # in a row. One may only have raced with the loader's thread.
+SAVE_TIMEOUT_S = 10.0
+LARGE_POSITION_BYTES = 256 << 10
+LARGE_POSITION_STEPS = 8  # between saves, however long the steps take
+_PIECE_BYTES = 2 << 20  # a first snapshot would hold only the digest of a much longer text
+
+# An entry is the checksum of a batch, or one of these.
+END = -1  # `next` has raised StopIteration
+NEW_ITERATION = -2
+
+
+class SavedPosition(NamedTuple):
+    """A loader's pickled state, and the number of earlier entries. `is_given` if the script has loaded it there."""
+
+    count_before: int
+    pieces: tuple[bytes, ...]
+    is_given: bool
+
+
+class StoredLog(NamedTuple):
+    """A `PositionLog` in a snapshot. It depends on timing, and drills do not compare Keepstep's types."""
+
+    positions: tuple[SavedPosition, ...]
+    entries: bytes
+
+
+def entry_of(batch: object) -> int:
+    return batch_checksum(batch, with_slots=True) or 0
+
+
+class PositionLog:
+    """What it takes to bring another process's loader to where this one is.
+
+    Attributes:
+        count: The number of all entries so far. Only those after the oldest position are kept.
+        has_jumped: The loader was changed otherwise than by taking a batch, so earlier positions may not lead here.
+        steps: The commit points since the last save.
+        failure: Why the last save has failed, or None.
+    """
+
+    def __init__(self, count: int = 0, stored: StoredLog | None = None) -> None:
+        self.count = count
+        self.positions = list(stored.positions) if stored else []
+        self.has_jumped = False
+        self.steps = 0
+        self.failure: str | None = None
+        self._entries = array("q", stored.entries if stored else b"")
+        self._failed_saves = 0
+        self._saved_count = self.positions[-1].count_before if self.positions else count
+        self._rationed_until_s = 0.0
+        self._rationed_steps = 0
+
+    def stored(self) -> StoredLog:
+        return StoredLog(tuple(self.positions), self._entries.tobytes())
+
+    def add(self, entry: int) -> None:
+        self.count += 1
+        if self.positions:
+            self._entries.append(entry)
+
+    def entries_after(self, position: SavedPosition) -> Sequence[int]:
+        return self._entries[position.count_before - self.positions[0].count_before :]
+
+    def batches_after(self, position: SavedPosition) -> list[int]:
+        return [entry for entry in self.entries_after(position) if entry >= 0]
+
+    def clear(self) -> None:
+        """Forget the positions, after a change of the loader that a restore cannot repeat."""
+        self.count += 1
+        self.positions.clear()
+        del self._entries[:]
+
+    def is_save_due(self) -> bool:
+        if self._failed_saves >= MAX_FAILED_SAVES:
+            return False
+        if not self.positions:
+            return True
+        if self.steps < self._rationed_steps or time.monotonic() < self._rationed_until_s:
+            return False
+        return self.has_jumped or self.count - self._saved_count >= CHECKPOINT_MESSAGES
+
+    def save(self, read_state: Callable[[], object], *, is_given: bool = False) -> None:
+        """Add a position, or set `failure`. The state is pickled at once, because it may be the loader's live one."""
+        started_s = time.monotonic()
+        data = b""
+        try:
+            data = _packed_in_thread(read_state)
+        except Exception as error:
+            self.failure = repr(error)
+            self._failed_saves += MAX_FAILED_SAVES if isinstance(error, TimeoutError) else 1
+            if self._failed_saves >= MAX_FAILED_SAVES:
+                self.clear()
+        else:
+            self.failure = None
+            self._failed_saves = 0
+            pieces = tuple(data[start : start + _PIECE_BYTES] for start in range(0, len(data), _PIECE_BYTES))
+            self._append(SavedPosition(self.count, pieces, is_given))
+        cost_s = time.monotonic() - started_s + len(data) / BYTES_PER_S
+        self._rationed_until_s = started_s + WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
+        self._rationed_steps = LARGE_POSITION_STEPS if len(data) > LARGE_POSITION_BYTES else 0
+        self._saved_count = self.count
+        self.has_jumped = False
+        self.steps = 0
+
+    def _append(self, position: SavedPosition) -> None:
+        """A new position has no batches to check it by, so an older one stays."""
+        positions = self.positions
+        positions.append(position)
+        while len(positions) > MAX_POSITIONS or (
+            len(positions) > 1 and len(self.entries_after(positions[1])) >= CHECKPOINT_MESSAGES
+        ):
+            self._entries = array("q", self.entries_after(positions[1]))
+            del positions[0]
+
+
+def _packed_in_thread(read_state: Callable[[], object]) -> bytes:
+    """The script has not asked for this call, so it must neither hang in it nor get out of step with its peers."""
+    outcome: list[bytes | Exception] = []
+    gpu = torch.cuda.current_device() if has_current_context() else None
+
+    def run() -> None:
+        try:
+            if gpu is not None:
+                torch.cuda.set_device(gpu)
+            with collectives_forbidden():
+                outcome.append(pack(read_state()))
+        except Exception as error:
+            outcome.append(error.with_traceback(None))
+
+    thread = threading.Thread(target=run, name="keepstep-loader-position", daemon=True)
+    thread.start()
+    if not clock.join(thread, SAVE_TIMEOUT_S):
+        raise TimeoutError(f"no result within {SAVE_TIMEOUT_S:g} s")
+    if isinstance(result := outcome.pop(), Exception):
+        raise result
+    if len(result) > MAX_POSITION_BYTES:
+        raise ValueError(f"the state is larger than {MAX_POSITION_BYTES >> 20} MiB")
+    return result
+
+
+def repeat_entries(
+    entries: Sequence[int], iterator: Iterator[Any] | None, iterate: Callable[[], Iterator[Any]]
+) -> bool:
+    """Make a loader's calls again, and return whether the last iteration that gave batches has given the same.
+
+    Earlier iterations do not count, because they depend on what the script has since changed, such as an epoch.
+    """
+    is_same = True
+    for starts_iteration, group in groupby(entries, NEW_ITERATION.__eq__):
+        if starts_iteration:
+            for _ in group:
+                iterator = iterate()
+        else:
+            expected = list(group)
+            has_matched = _read_through(iterate() if iterator is None else iterator, expected)
+            is_same = has_matched and (is_same or max(expected) >= 0)
+    return is_same
+
+
+def _read_through(iterator: Iterator[Any], expected: list[int]) -> bool:
+    """Read up to the last of the expected entries, and return whether they have come.
+
+    A state that counts prefetched batches leads to a later entry than the first. The checksums tell which.
+    """
+    offsets = [offset for offset, entry in enumerate(expected) if entry != END or not offset]
+    for taken in range(len(expected)):
+        try:
+            entry = entry_of(next(iterator))
+        except StopIteration:
+            entry = END
+        offsets = [offset for offset in offsets if expected[offset + taken : offset + taken + 1] == [entry]]
+        if offsets and offsets[0] + taken + 1 == len(expected):
+            return True
+        if not offsets and entry == END:  # another `next` might wait for a thread that has ended
+            break
+    return False

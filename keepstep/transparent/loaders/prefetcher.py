@@ -1,0 +1,262 @@
+"""`Prefetcher`: follows one loader that has threads, and moves it to a recorded position through its own methods."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from keepstep.transparent.collectives.groups import collectives_forbidden
+from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders.packing import unpack
+from keepstep.transparent.loaders.positions import PositionLog, SavedPosition, repeat_entries
+from keepstep.transparent.snapshot import UncopyableError
+from keepstep.transparent.snapshot.interpreter.thread_effects import class_attribute, is_iterator
+from keepstep.transparent.snapshot.modules import namespace_of, per_class
+
+CONVINCING_BATCHES = 4  # fewer may have equal checksums by chance
+FIRST_BATCHES = (
+    8  # up to here, the warm-up's loader reads on: a saved state may still lie ahead of the script
+)
+
+
+class PositionMethods(NamedTuple):
+    save: str
+    load: str
+
+
+METHODS = (PositionMethods("state_dict", "load_state_dict"), PositionMethods("get_state", "set_state"))
+
+#: By the identifier of a thread: the prefetcher in whose loader it is.
+entered: dict[int, Prefetcher] = {}
+#: By the address of a warm-up's iterator that the script still holds: the one that a restore has made in its place.
+substitutes: dict[int, Iterator[Any]] = {}
+
+
+@per_class
+def methods_of(cls: type) -> PositionMethods | None:
+    return next((pair for pair in METHODS if all(class_attribute(cls, name) for name in pair)), None)
+
+
+class RelayIterator:
+    """Stands for a loader's generator or native iterator, whose `__next__` cannot be patched."""
+
+    def __init__(self, source: Iterator[Any]) -> None:
+        self.source = source
+
+    def __iter__(self) -> RelayIterator:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self.source)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "source"), name)
+
+
+class Prefetcher:
+    """A `DataSource`. It keeps neither the loader nor its iterator alive, because their finalizers stop the threads.
+
+    Attributes:
+        iterator: Returns the newest iterator that the script has got, which may be the loader itself.
+        threads: Those that the loader has started, also indirectly, by address.
+        parts: The stages and datasets within the loader that have a position, by address.
+        settings: The plain public attributes that were last assigned from outside the loader's iteration.
+        counters: The public integers that were last assigned by its `__next__`, except for `threads_attributes`.
+        start_site: A hash of the stack that has started its first thread.
+        is_starting: The call in which it was found may still be running.
+        is_blind: The script has got an iterator whose batches are not seen.
+        is_successor: The script has made it in place of an earlier loader.
+    """
+
+    def __init__(self, loader: Callable[[], Any], methods: PositionMethods) -> None:
+        self.loader = loader
+        self.methods = methods
+        self.iterator: Callable[[], Any] = loader if is_iterator(loader()) else lambda: None
+        self.threads: weakref.WeakValueDictionary[int, threading.Thread] = weakref.WeakValueDictionary()
+        self.parts: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self.log = PositionLog()
+        self.last_checksum: int | None = None
+        self.settings: dict[str, object] = {}
+        self.counters: dict[str, int] = {}
+        self.threads_attributes: set[str] = set()
+        self.start_site: int | None = None
+        self.has_had_threads = False
+        self.is_starting = False
+        self.is_blind = False
+        self.is_successor = False
+        self.is_in_next = False
+        self._restored: dict[str, Any] | None = None  # until the loader has been moved there
+        self._inexact_reason: str | None = None
+
+    @property
+    def finished(self) -> bool:
+        return self.loader() is None
+
+    @contextlib.contextmanager
+    def entering(self) -> Iterator[None]:
+        """Count the calls and new threads within this block as the loader's own."""
+        ident = threading.get_ident()
+        outer = entered.get(ident)
+        entered[ident] = self
+        try:
+            yield
+        finally:
+            if outer is None:
+                del entered[ident]
+            else:
+                entered[ident] = outer
+
+    def running_threads(self) -> list[threading.Thread]:
+        return [thread for thread in threading.enumerate() if id(thread) in self.threads]
+
+    def set_iterator(self, iterator: object) -> None:
+        self.iterator = weakref.ref(iterator)
+        substitutes.pop(id(iterator), None)
+        self.is_blind = False
+
+    def save_if_due(self) -> None:
+        if self._restored is None and self.log.is_save_due():
+            with self.entering():
+                self.log.save(getattr(self.loader(), self.methods.save))
+
+    def capture(self) -> dict[str, Any]:
+        if self._restored is not None:
+            return self._restored
+        if self.log.failure and not self.log.positions:
+            raise UncopyableError(
+                f"it prefetches in a thread, and its {self.methods.save}() gives no position: {self.log.failure}",
+                "Let that method return a small picklable value promptly and without collectives, or use a "
+                "DataLoader with workers.",
+            )
+        return {
+            "count": self.log.count,
+            "last checksum": self.last_checksum,
+            "log": self.log.stored(),
+            "settings": dict(sorted(self.settings.items())),
+            "counters": dict(sorted(self.counters.items())),
+            "is successor": self.is_successor,
+        }
+
+    def omission_reason(self) -> str | None:
+        batches = self.log.batches_after(self.log.positions[0]) if self.log.positions else []
+        if len(batches) >= CONVINCING_BATCHES and len(set(batches)) == 1:
+            return (
+                "its batches are on a GPU or look all alike, so a recovery cannot check its position. Let each "
+                "batch hold its indices on the CPU"
+            )
+        if self.is_successor:
+            return (
+                "the script makes this prefetching loader anew, and a recovery uses the first one instead. Make "
+                "one for all epochs, if they differ in more than their state"
+            )
+        return None
+
+    def restore(self, state: dict[str, Any]) -> None:
+        self._restored = state
+        self.has_had_threads = True
+        self.is_blind = False
+
+    def resume(self) -> None:
+        """After a restore, move the loader. Raises what its methods raise, unless another attempt succeeds."""
+        if (state := self._restored) is None:
+            return
+        log = PositionLog(state["count"], state["log"])
+        generators = [(rng, cells.read(rng, "")) for rng in cells.global_generators().values()]
+        try:
+            with self.entering(), collectives_forbidden():
+                reason = self._seek(log, state)
+                self._assign(state["settings"])
+            if any(cells.read(rng, "") != before for rng, before in generators):
+                reason = "it draws from a global random number generator, which training also advances"
+        finally:
+            for rng, before in generators:
+                cells.write(rng, "", before)
+        for name, value in state["counters"].items():
+            if namespace_of(self.loader()).get(name, value) != value:
+                reason = reason or f"its {self.methods.save}() leaves out its attribute {name}"
+        self._inexact_reason = reason
+        self._restored = None
+        self.log = log
+        self.last_checksum = state["last checksum"]
+        self.settings = dict(state["settings"])
+        self.counters = dict(state["counters"])
+        self.is_successor = state["is successor"]
+
+    def catch_up(self) -> str | None:
+        name = type(self.loader()).__name__
+        return self._inexact_reason and f"the {name} may not continue exactly: {self._inexact_reason}"
+
+    def _seek(self, log: PositionLog, state: dict[str, Any]) -> str | None:
+        """Try the positions until the batches after one repeat. Return why the result may differ, or None."""
+        # A flag such as `stopped` could keep the loader from repeating its batches.
+        settings = {name: value for name, value in state["settings"].items() if type(value) is not bool}
+        if self._stands_at_start_of(log, state):
+            self._assign(settings)
+            if repeat_entries(log.entries_after(log.positions[0]), self._present_iterator(), self._iterate):
+                return None
+        checkable = [saved for saved in reversed(log.positions) if saved.is_given or log.batches_after(saved)]
+        checkable.sort(key=lambda saved: len(log.batches_after(saved)) < CONVINCING_BATCHES)
+        # Most loaders apply a state in their next `__iter__`, but some start again there.
+        for iterates_first in (False, True):
+            for position in checkable:
+                with contextlib.suppress(Exception):
+                    if self._repeat(log, position, settings, iterates_first=iterates_first):
+                        return None
+        self._repeat(log, log.positions[-1], settings, iterates_first=False)
+        if not checkable:
+            return "it had given no batch by which its saved position could be checked"
+        return (
+            f"the batches that it repeated came out differently. Its {self.methods.save}() is incomplete, or it "
+            "depends on timing, an unseeded generator or changed files"
+        )
+
+    def _stands_at_start_of(self, log: PositionLog, state: dict[str, Any]) -> bool:
+        """Return whether the warm-up has brought the loader to the log's oldest position, and that is recent."""
+        oldest = log.positions[0]
+        if state["is successor"] or oldest.is_given or oldest.count_before != self.log.count:
+            return False
+        if batches := log.batches_after(oldest):
+            return len(batches) <= FIRST_BATCHES
+        if self.last_checksum is not None:
+            return bool(self.last_checksum == state["last checksum"])
+        return oldest in self.log.positions
+
+    def _repeat(
+        self, log: PositionLog, position: SavedPosition, settings: dict[str, object], *, iterates_first: bool
+    ) -> bool:
+        iterator = None
+        if position.is_given and not iterates_first:
+            iterator = self._present_iterator()
+        elif type(relay := self.iterator()) is RelayIterator:
+            relay.source = iter(())  # now, or a generator's clean-up could stop the threads that start next
+        self._assign(settings)
+        if iterates_first:
+            iterator = self._iterate()
+        getattr(self.loader(), self.methods.load)(unpack(b"".join(position.pieces)))
+        self._assign(settings)
+        entries = log.entries_after(position)
+        if not entries and iterator is None and self.iterator() is not None:
+            self._iterate()
+        return repeat_entries(entries, iterator, self._iterate)
+
+    def _present_iterator(self) -> Any:
+        return substitutes.get(id(self.iterator()), self.iterator())
+
+    def _iterate(self) -> Iterator[Any]:
+        """Begin an iteration, which the script's iterator continues."""
+        loader = self.loader()
+        is_iterated = class_attribute(type(loader), "__iter__") is not None
+        iterator = iter(loader) if is_iterated else loader
+        if type(held := self.iterator()) is RelayIterator:
+            held.source = iterator
+        elif held is not None and held is not iterator:
+            substitutes[id(held)] = iterator
+            weakref.finalize(held, substitutes.pop, id(held), None)
+        return iterator
+
+    def _assign(self, settings: dict[str, object]) -> None:
+        for name, value in settings.items():
+            setattr(self.loader(), name, value)
