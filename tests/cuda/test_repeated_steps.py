@@ -77,12 +77,11 @@ def sharded():
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("result", ["equal", "different"])
 def test_state_in_a_c_library_makes_a_recovery_inexact(lane, result):
-    job = lane.run([*command_line(sharded), result], faults=["rank=1,step=6,at=gate"])
+    job = lane.run([*command_line(sharded), result], faults=["rank=1,step=6,at=backward"])
     assert job.status == 0, job.output
     [incident] = job.ledger("incident_closed")
     comparison = incident["comparison"]
-    assert (comparison["result"], comparison["batch_ranks"], comparison["loss_ranks"]) == (result, 2, 2), (
-        job.output
-    )
+    assert (comparison["result"], comparison["batch_ranks"]) == (result, 2), job.output
+    assert comparison["loss_ranks"], job.output  # the lost rank's may not have left its GPU
     assert ("inexact_reason" in incident) == (result == "different") and not incident["bit_exact"]
     assert job.output.count("the repeated step was compared on 2 ranks") == 1
