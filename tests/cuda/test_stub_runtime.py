@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import ctypes
+import gc
 import os
 import resource
 import threading
@@ -167,6 +168,23 @@ def unimplemented_calls_fail() -> None:
         torch.cuda._sleep(1)
 
 
+def a_segment_grows_and_shrinks() -> None:
+    first, second = (torch.full((20 << 20,), value, dtype=torch.uint8, device="cuda") for value in (1, 2))
+    [segment] = torch.cuda.memory_snapshot()
+    assert segment["is_expandable"] and torch.cuda.mem_get_info()[0] == 60 << 20
+    with pytest.raises(torch.OutOfMemoryError):
+        first.new_empty(80 << 20)
+    del first
+    torch.cuda.empty_cache()
+    assert torch.cuda.mem_get_info()[0] == 80 << 20
+    assert second.repeat(3).cpu().eq(2).all()  # across several mappings
+    the_host_cannot_read_device_memory()
+    del second
+    gc.collect()
+    torch.cuda.empty_cache()
+    assert torch.cuda.mem_get_info()[0] == 100 << 20
+
+
 def uses_gpus_five_and_two() -> None:
     assert torch.cuda.device_count() == 2
     torch.cuda.set_device(1)
@@ -215,6 +233,14 @@ def test_switches_and_counters(stub: Lane, case: Callable[[], None]) -> None:
 )
 def test_one_hardware_queue(stub: Lane, case: Callable[[], None]) -> None:
     stub.spawn(case, CUDA_DEVICE_MAX_CONNECTIONS="1")
+
+
+def test_expandable_segments(stub: Lane) -> None:
+    stub.spawn(
+        a_segment_grows_and_shrinks,
+        PYTORCH_CUDA_ALLOC_CONF="expandable_segments:True",
+        CUDA_STUB_MEMORY_BYTES=str(100 << 20),
+    )
 
 
 @pytest.mark.parametrize("visible", ["5,2", "5,2,-1,3", "GPU-05,GPU-02", ""])

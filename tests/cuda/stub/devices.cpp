@@ -202,6 +202,20 @@ CUresult cuDeviceGetCount(int* count) {
   return CUDA_SUCCESS;
 }
 
+CUresult cuDeviceGet(CUdevice* handle, int index) {
+  *handle = index;
+  return CUresult(check_device(index));
+}
+
+// The stub's virtual memory cannot be shared with a network card or another node.
+CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute attribute, CUdevice index) {
+  if (attribute != CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED &&
+      attribute != CU_DEVICE_ATTRIBUTE_HANDLE_TYPE_FABRIC_SUPPORTED)
+    return CUDA_ERROR_NOT_SUPPORTED;
+  *value = 0;
+  return CUresult(check_device(index));
+}
+
 CUresult cuDevicePrimaryCtxGetState(CUdevice index, unsigned* flags, int* active) {
   if (check_device(index)) return CUDA_ERROR_INVALID_DEVICE;
   *flags = 0;

@@ -1,7 +1,8 @@
-// Device memory, pinned memory and copies.
+// Device memory, its virtual memory management, pinned memory and copies.
 //
 // A device pointer refers to inaccessible pages, so host code that dereferences it crashes as it would with a GPU.
 // The data is in a separate shared mapping, which the kernel does not count in RssAnon.
+#include <cuda.h>
 #include <sys/mman.h>
 
 #include <cstring>
@@ -22,6 +23,7 @@ struct Allocation {
   char* data = nullptr;
   size_t bytes = 0;
   int device = cudaInvalidDeviceId;
+  bool is_reservation = false;  // an address range, which has memory only where cuMemMap has put some
 };
 
 auto& mutex = immortal<std::mutex>();
@@ -59,7 +61,8 @@ cudaError_t track(cudaMemoryType type, void* address, void* data, size_t bytes) 
 cudaError_t untrack(cudaMemoryType type, void* pointer) {
   std::lock_guard lock(mutex);
   auto found = allocations.find(pointer);
-  if (found == allocations.end() || found->second.type != type) return fail(cudaErrorInvalidValue);
+  if (found == allocations.end() || found->second.type != type || found->second.is_reservation)
+    return fail(cudaErrorInvalidValue);
   usage(type) -= found->second.bytes;
   allocations.erase(found);
   return cudaSuccess;
@@ -88,6 +91,44 @@ void enqueue(cudaStream_t stream, int64_t latency_ms, std::function<void()> body
     body();
   };
   append(stream, {start_after(earlier, delayed)});
+}
+
+constexpr size_t kGranularityBytes = 2 << 20;
+
+// The result of cuMemCreate. It is freed once its handle is released and all its mappings are gone.
+struct PhysicalMemory {
+  void* data;
+  size_t bytes;
+
+  PhysicalMemory(void* data, size_t bytes) : data(data), bytes(bytes) { stub_device_bytes += bytes; }
+  ~PhysicalMemory() {
+    munmap(data, bytes);
+    stub_device_bytes -= bytes;
+  }
+};
+
+auto& handles = immortal<std::map<CUmemGenericAllocationHandle, std::shared_ptr<PhysicalMemory>>>();
+auto& mappings = immortal<std::map<CUdeviceptr, std::shared_ptr<PhysicalMemory>>>();
+
+// The driver API has the runtime's error numbers.
+CUresult use_driver_context() { return CUresult(use_context()); }
+
+// Where the data of a reserved range belongs, or null if no reservation contains the range.
+char* reserved_data(CUdeviceptr address, size_t bytes) {
+  auto* pointer = reinterpret_cast<void*>(address);
+  return find(pointer).is_reservation && !exceeds_allocation(pointer, bytes) ? stub_host_address(pointer) : nullptr;
+}
+
+// The callers of these two hold the mutex.
+bool overlaps_mapping(CUdeviceptr address, size_t bytes) {
+  auto below = std::make_reverse_iterator(mappings.lower_bound(address + bytes));
+  return below != mappings.rend() && address < below->first + below->second->bytes;
+}
+
+bool consists_of_mappings(CUdeviceptr address, size_t bytes) {
+  CUdeviceptr end = address + bytes;
+  while (address < end && mappings.contains(address)) address += mappings[address]->bytes;
+  return address == end;
 }
 
 }  // namespace
@@ -160,6 +201,95 @@ cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t 
   if (auto result = capture_node(stream, std::bind_front(cudaMemsetAsync, target, value, bytes))) return *result;
   enqueue(stream, 0, [=] { memset(stub_host_address(target), value, bytes); });
   return cudaSuccess;
+}
+
+// Virtual memory management, as far as PyTorch's `expandable_segments` needs it.
+
+CUresult cuMemGetAllocationGranularity(size_t* bytes, const CUmemAllocationProp*, CUmemAllocationGranularity_flags) {
+  *bytes = kGranularityBytes;
+  return CUDA_SUCCESS;
+}
+
+CUresult cuMemAddressReserve(CUdeviceptr* result, size_t bytes, size_t alignment, CUdeviceptr, unsigned long long) {
+  TRY(use_driver_context());
+  alignment = std::max(alignment, kGranularityBytes);
+  auto* padded = static_cast<char*>(map(bytes + alignment, PROT_NONE, MAP_PRIVATE));
+  auto* data = static_cast<char*>(map(bytes, PROT_NONE, MAP_PRIVATE));
+  if (padded == MAP_FAILED || data == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
+  size_t padding = -reinterpret_cast<uintptr_t>(padded) % alignment;
+  char* address = padded + padding;
+  if (padding) munmap(padded, padding);
+  munmap(address + bytes, alignment - padding);
+  std::lock_guard lock(mutex);
+  allocations[address] = {cudaMemoryTypeDevice, address, data, bytes, current_device(), true};
+  *result = reinterpret_cast<CUdeviceptr>(address);
+  return CUDA_SUCCESS;
+}
+
+CUresult cuMemAddressFree(CUdeviceptr address, size_t bytes) {
+  auto* pointer = reinterpret_cast<void*>(address);
+  Allocation range = find(pointer);
+  std::lock_guard lock(mutex);
+  if (!range.is_reservation || range.address != pointer || range.bytes != bytes || overlaps_mapping(address, bytes))
+    return CUDA_ERROR_INVALID_VALUE;
+  allocations.erase(pointer);
+  munmap(range.address, bytes);
+  munmap(range.data, bytes);
+  return CUDA_SUCCESS;
+}
+
+CUresult cuMemCreate(CUmemGenericAllocationHandle* handle, size_t bytes, const CUmemAllocationProp*,
+                     unsigned long long) {
+  TRY(use_driver_context());
+  if (!bytes || bytes % kGranularityBytes) return CUDA_ERROR_INVALID_VALUE;
+  void* data = int64_t(bytes) > free_bytes() ? MAP_FAILED : map(bytes, PROT_NONE, MAP_SHARED);
+  if (data == MAP_FAILED) return CUDA_ERROR_OUT_OF_MEMORY;
+  std::lock_guard lock(mutex);
+  *handle = reinterpret_cast<CUmemGenericAllocationHandle>(data);
+  handles[*handle] = std::make_shared<PhysicalMemory>(data, bytes);
+  return CUDA_SUCCESS;
+}
+
+CUresult cuMemRelease(CUmemGenericAllocationHandle handle) {
+  std::lock_guard lock(mutex);
+  return handles.erase(handle) ? CUDA_SUCCESS : CUDA_ERROR_INVALID_VALUE;
+}
+
+// The range stays inaccessible until cuMemSetAccess.
+CUresult cuMemMap(CUdeviceptr address, size_t bytes, size_t offset, CUmemGenericAllocationHandle handle,
+                  unsigned long long) {
+  TRY(use_driver_context());
+  char* data = reserved_data(address, bytes);
+  std::lock_guard lock(mutex);
+  if (!data || address % kGranularityBytes || !handles.contains(handle) || overlaps_mapping(address, bytes))
+    return CUDA_ERROR_INVALID_VALUE;
+  auto memory = handles[handle];
+  if (offset || bytes != memory->bytes) return CUresult(unsupported("mapping a part of an allocation"));
+  // With an old size of 0, mremap maps the same pages a second time.
+  if (mremap(memory->data, 0, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, data) != data) return CUDA_ERROR_OUT_OF_MEMORY;
+  mappings[address] = memory;
+  return CUDA_SUCCESS;
+}
+
+CUresult cuMemSetAccess(CUdeviceptr address, size_t bytes, const CUmemAccessDesc* access, size_t count) {
+  TRY(use_driver_context());
+  if (count != 1 || access->flags != CU_MEM_ACCESS_FLAGS_PROT_READWRITE)
+    return CUresult(unsupported("access other than reading and writing by one device"));
+  char* data = reserved_data(address, bytes);
+  std::lock_guard lock(mutex);
+  if (!data || !consists_of_mappings(address, bytes)) return CUDA_ERROR_INVALID_VALUE;
+  return mprotect(data, bytes, PROT_READ | PROT_WRITE) ? CUDA_ERROR_OUT_OF_MEMORY : CUDA_SUCCESS;
+}
+
+// NVIDIA marks this call as synchronous, so it waits for the device.
+CUresult cuMemUnmap(CUdeviceptr address, size_t bytes) {
+  TRY(CUresult(wait_for_device()));
+  char* data = reserved_data(address, bytes);
+  std::lock_guard lock(mutex);
+  if (!data || !consists_of_mappings(address, bytes)) return CUDA_ERROR_INVALID_VALUE;
+  mmap(data, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0);
+  mappings.erase(mappings.find(address), mappings.lower_bound(address + bytes));
+  return CUDA_SUCCESS;
 }
 
 }  // extern "C"
