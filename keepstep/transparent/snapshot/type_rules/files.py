@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import glob
 import io
 import os
+import re
 import sys
+import tempfile
 import weakref
 from typing import Any
 
@@ -17,6 +20,9 @@ from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
+# How /proc shows the path of a removed file. An NFS client renames the file instead, until it is closed.
+_REMOVED_PATH = re.compile(r"( \(deleted\)|/\.nfs[0-9a-f]{16,})$")
+_REMOVED = "removed"
 _REOPEN_FIX = "Open it by name, or close it before optimizer.step()."
 
 
@@ -70,6 +76,21 @@ def _writes_elsewhere(file: Any) -> bool:
         return os.path.isdir(os.path.dirname(file.name) or ".")
 
 
+def _leads_to(name: Any, status: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(os.stat(name), status)
+    except OSError:
+        return False
+
+
+def _redirect_to_unnamed_file(file: Any, size_bytes: int) -> None:
+    """Discard a file's further output. /dev/null would not do, because it rejects `fsync` and has no position."""
+    with tempfile.TemporaryFile(buffering=0) as unnamed:
+        unnamed.truncate(size_bytes)
+        fcntl.fcntl(unnamed, fcntl.F_SETFL, os.O_APPEND if "a" in file.mode else 0)
+        os.dup2(unnamed.fileno(), file.fileno(), inheritable=False)
+
+
 def _closed(cls: Any, *arguments: Any) -> Any:
     file = cls(*arguments)
     file.close()
@@ -77,7 +98,10 @@ def _closed(cls: Any, *arguments: Any) -> Any:
 
 
 class _RawFiles(SnapshotRule):
-    """The state is (name, mode, position, whether only this object writes the file), or None once it is closed."""
+    """The state is (name, mode, position, whether only this object writes the file), or None once it is closed.
+
+    `_REMOVED` follows for output whose file has been removed, as when each rank deletes and opens the same log.
+    """
 
     def __init__(self) -> None:
         # Those that have once not been at the end.
@@ -90,6 +114,14 @@ class _RawFiles(SnapshotRule):
         if descriptor < len(_STANDARD_STREAMS):
             return descriptor, obj.mode, None, False
         position = _position(obj)
+        status = os.fstat(descriptor)
+        # Another file may have the name by now, which a restore must neither truncate nor write to.
+        if obj.writable() and not isinstance(name, int) and not _leads_to(name, status):
+            path = os.readlink(f"/proc/self/fd/{descriptor}")
+            if _REMOVED_PATH.search(path) and position is not None and not obj.readable():
+                return os.fspath(name), obj.mode, position, False, _REMOVED
+            if _leads_to(path, status):
+                name = path
         if isinstance(name, int) or not os.path.exists(name):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
             if not os.path.exists(name):
@@ -98,20 +130,22 @@ class _RawFiles(SnapshotRule):
             output_tracker.note_descriptor(descriptor, position if "a" in obj.mode else None)
         else:
             process_inputs().reads.note_held(obj, name, f"/proc/self/fd/{descriptor}")
-        if not obj.writable() or position != os.fstat(descriptor).st_size:
+        if not obj.writable() or position != status.st_size:
             self._shared.add(obj)
         return os.fspath(name), obj.mode, position, obj not in self._shared
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
         if state is None:
             return existing if existing is not None and existing.closed else _closed(cls, os.devnull)
-        name, mode, _, _ = state
+        name, mode, _, _, *marks = state
         if existing is not None and not existing.closed and existing.mode == mode:
             own = existing.fileno() if type(name) is int else existing.name
             if (own if isinstance(own, int) else os.fspath(own)) == name and not _writes_elsewhere(existing):
                 return existing
         if type(name) is int:
             return cls(name, mode, closefd=False)
+        if _REMOVED in marks:
+            return cls(name, mode, opener=lambda path, flags: os.open(os.devnull, os.O_WRONLY))
         return cls(
             name, mode, opener=lambda path, flags: os.open(path, flags & ~(os.O_TRUNC | os.O_EXCL), 0o666)
         )
@@ -119,7 +153,9 @@ class _RawFiles(SnapshotRule):
     def restore(self, obj: Any, state: Any) -> None:
         if state is None:
             return
-        _, _, position, is_alone = state
+        _, _, position, is_alone, *marks = state
+        if _REMOVED in marks:
+            _redirect_to_unnamed_file(obj, position)
         if not is_alone:
             self._shared.add(obj)
         elif os.fstat(obj.fileno()).st_size > position and not _may_have_other_writers(obj.fileno()):

@@ -91,6 +91,35 @@ def test_a_file_that_another_process_has_open_is_not_truncated(tmp_path):
         assert restore(script, tmp_path)[0]["outcome"] == repr("mine theirs mine ")
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "path.unlink(); path.write_text('a longer text')",
+        "path.rename('old.txt'); path.write_text('a longer text')",
+        "path.unlink()",
+    ],
+)
+def test_a_log_that_has_lost_its_name_stays_apart_from_the_file_of_that_name(tmp_path, change):
+    script = f"""
+        import os, pathlib
+        path = pathlib.Path("log.txt")
+        log = open(path, "a")
+        for step in range(2):
+            commit()
+            if step == 0:
+                log.write("one ")
+                {change}
+        print("two", file=log, flush=True)
+        os.fsync(log.fileno())
+        report((log.tell(), "".join(file.read_text() for file in sorted(path.parent.glob("*.txt")))))
+    """
+    script = write_script(tmp_path, script)
+    original = record(script, tmp_path)
+    assert original["problems"] == []
+    (tmp_path / "0000.pages").unlink()
+    assert restore(script, tmp_path)[0]["outcome"] == original["outcome"]
+
+
 def test_large_data_that_the_replacement_has_built_differently_is_an_obstacle(tmp_path):
     script = """
         import os
