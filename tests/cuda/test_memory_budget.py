@@ -19,7 +19,7 @@ from keepstep.model_aware.state.gradients import GradientSnapshot
 from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.mirror import trial
 from keepstep.worker.tensors.checksums import checksums
-from keepstep.worker.tensors.device_budget import MINIMUM_BYTES
+from keepstep.worker.tensors.device_budget import MINIMUM_BYTES, budget_of, watch_peak_resets
 from tests.cuda.lane import Lane
 from tests.support.mirrored_rank import Net, Rank, WideNet
 from tests.support.mirrors import mirror_nodes
@@ -129,6 +129,25 @@ def retry_a_sharded_step() -> None:
 )
 def test_large_work_fits_the_smallest_budget(lane: Lane, work) -> None:
     lane.spawn(work)
+
+
+def reset_the_peak_after_a_validation() -> None:
+    watch_peak_resets()
+    for index, module in enumerate((torch.cuda, torch.accelerator)):
+        device = torch.device("cuda", index)
+        budget = budget_of(device)
+        budget.step_ended()
+        free_bytes, _ = torch.cuda.mem_get_info(device)
+        torch.empty(free_bytes - FREE_BYTES, dtype=torch.uint8, device=device)
+        torch.cuda.empty_cache()
+        module.reset_peak_memory_stats(index)
+        assert torch.cuda.max_memory_allocated(device) == 0
+        budget.step_ended()
+        assert MINIMUM_BYTES < budget.size_bytes <= FREE_BYTES // 2, budget.size_bytes
+
+
+def test_peak_counts_although_the_script_resets_it(stub: Lane) -> None:
+    stub.spawn(reset_the_peak_after_a_validation, CUDA_STUB_MEMORY_BYTES=str(256 << 20))
 
 
 def fail_to_allocate_in_a_trial() -> None:

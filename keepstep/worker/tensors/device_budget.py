@@ -12,9 +12,13 @@ import math
 import threading
 import time
 import weakref
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor
+
+from keepstep.patching.pytorch import torch_patches
 
 MINIMUM_BYTES = 8 << 20
 _SHARE = 0.5
@@ -25,6 +29,8 @@ _MIN_PIECE_BYTES = 1 << 20
 _FRAGMENTATION = 1.1
 _READING_LASTS_S = 1.0
 _UPDATES_BEFORE_PEAK = 1  # the optimizer's state only exists in the second step
+
+_training_budgets: list[DeviceBudget] = []  # of the GPUs on which a step has ended
 
 
 class DeviceBudget:
@@ -59,21 +65,29 @@ class DeviceBudget:
 
     def step_ended(self) -> None:
         """Call before each update of a live rank."""
+        if not self._steps:
+            _training_budgets.append(self)
         self._steps += 1
         now_s = time.monotonic()
         if self._steps <= _UPDATES_BEFORE_PEAK or now_s - self._read_s < _READING_LASTS_S:
             return
-        self._read_s, statistics = now_s, torch.cuda.memory_stats_as_nested_dict(self._device)
-        allocated, reserved = (statistics[name]["all"] for name in ("allocated_bytes", "reserved_bytes"))
-        self._allocated_bytes = max(self._allocated_bytes, allocated["peak"])
-        self._reserved_bytes = max(self._reserved_bytes, reserved["peak"])
+        self._read_s = now_s
+        reserved_bytes = self.note_peaks()
         free_bytes, total_bytes = torch.cuda.mem_get_info(self._device)
         limit_bytes = total_bytes * torch.cuda.get_per_process_memory_fraction(self._device)
-        capacity_bytes = min(free_bytes + reserved["current"], limit_bytes)
+        capacity_bytes = min(free_bytes + reserved_bytes, limit_bytes)
         needed_bytes = min(self._reserved_bytes, _FRAGMENTATION * self._allocated_bytes)
         share_bytes = int(_SHARE * (capacity_bytes - needed_bytes))
         self._reserve_bytes = max(MINIMUM_BYTES, min(_MAX_RESERVE_BYTES, share_bytes // 4))
         self._granted_bytes = max(MINIMUM_BYTES, share_bytes - self._reserve_bytes)
+
+    def note_peaks(self) -> int:
+        """Remember the allocator's peaks, and return the bytes that it has reserved now."""
+        statistics = torch.cuda.memory_stats_as_nested_dict(self._device)
+        reserved = statistics["reserved_bytes"]["all"]
+        self._allocated_bytes = max(self._allocated_bytes, statistics["allocated_bytes"]["all"]["peak"])
+        self._reserved_bytes = max(self._reserved_bytes, reserved["peak"])
+        return int(reserved["current"])
 
     def allocate(self, size_bytes: int) -> Tensor | None:
         """Return bytes that count against the budget until they are freed, or None if there is no room. Any thread."""
@@ -105,6 +119,27 @@ class DeviceBudget:
 def budget_of(device: torch.device) -> DeviceBudget:
     """Return the budget of a GPU, which all parts of a worker share."""
     return DeviceBudget(device)
+
+
+@functools.cache
+def watch_peak_resets() -> None:
+    """Read the peaks before the script resets them.
+
+    Many loops do that whenever they log, which would hide every peak in an update or a validation.
+    """
+    for module in (torch.cuda, torch.accelerator):
+        if (original := getattr(module, "reset_peak_memory_stats", None)) is not None:
+            torch_patches.assign_everywhere(original, _noting_peaks_first(original))
+
+
+def _noting_peaks_first(original: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(original)
+    def reset_peak_memory_stats(*args: Any, **kwargs: Any) -> None:
+        for budget in _training_budgets:
+            budget.note_peaks()
+        original(*args, **kwargs)
+
+    return reset_peak_memory_stats
 
 
 def budgeted_copy(tensor: Tensor) -> Tensor:

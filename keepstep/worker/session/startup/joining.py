@@ -33,6 +33,7 @@ from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.startup.group_setup import group_setup
 from keepstep.worker.session.startup.spare_check import SpareCheck
 from keepstep.worker.session.watchers.stall_watch import StallWatch
+from keepstep.worker.tensors.device_budget import watch_peak_resets
 
 
 def start_session(
@@ -45,6 +46,7 @@ def start_session(
     session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
     session.subscribe(CheckSpare, lambda _: spare_check.recheck())
     watch_captures()
+    watch_peak_resets()
     session.start()
     StallWatch(session).start()
     session.link.send(ModeChosen(worker=session.worker, mode=mode))
