@@ -187,6 +187,7 @@ def a_segment_grows_and_shrinks() -> None:
 
 def uses_gpus_five_and_two() -> None:
     assert torch.cuda.device_count() == 2
+    assert not torch.cuda.can_device_access_peer(0, 1)
     torch.cuda.set_device(1)
     torch.ones(1, device="cuda", requires_grad=True).sin().backward()
     assert control.gpus_with_context() == [2], control.gpus_with_context()

@@ -167,6 +167,13 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
   return cudaSuccess;
 }
 
+// Like many PCIe cards, the stub's GPUs cannot access each other's memory.
+cudaError_t cudaDeviceCanAccessPeer(int* can_access, int index, int peer) {
+  *can_access = 0;
+  TRY(check_device(index));
+  return check_device(peer);
+}
+
 cudaError_t cudaMemGetInfo(size_t* free_bytes, size_t* total_bytes) {
   *free_bytes = stub::free_bytes();
   *total_bytes = memory_bytes();
