@@ -30,6 +30,7 @@ from keepstep.transparent import (
     collectives,
     library_limits,
     loaders,
+    recapture,
     sandbox,
     step_values,
     tensors,
@@ -37,6 +38,7 @@ from keepstep.transparent import (
 )
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.transparent.collectives.graphs import graph_table
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import cpython, launch
 from keepstep.transparent.restarting.service import restart_evidence
@@ -239,7 +241,9 @@ def _why_no_commit_point() -> str | None:
         return OTHER_THREAD
     if torch._C._current_graph_task_id() >= 0:
         return IN_BACKWARD
-    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+    if recapture.is_in_wrapper() or (
+        torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    ):
         return f"{IN_GRAPH} {library_limits.OPTIMIZER_GRAPHS.fix() or 'Keep it outside.'}"
     return None
 
@@ -335,6 +339,7 @@ def _patch_torch(hooks: _Hooks) -> None:
     step_values.install()
     loaders.install(launch.applies)
     cuda_rules.count_graph_captures()
+    graph_table.install()
 
 
 def script_ended(succeeded: bool) -> None:

@@ -22,7 +22,7 @@ class LibrarySwitches(NamedTuple):
 
 GRAPHS = LibrarySwitches(
     {
-        "torchtitan": "In torchtitan, set training.disable_cuda_graphs.",
+        "torchtitan": "In torchtitan, set training.disable_accelerator_graphs (disable_cuda_graphs before 0.5).",
         "megatron.core": "In Megatron, pass --cuda-graph-impl none.",
         "torch._inductor.cudagraph_trees": (
             'In torch.compile, replace mode="reduce-overhead" by "default", '
@@ -30,18 +30,23 @@ GRAPHS = LibrarySwitches(
         ),
     }
 )
-OPTIMIZER_GRAPHS = LibrarySwitches({"megatron.core": "In Megatron, omit --optimizer-cuda-graph."})
+OPTIMIZER_GRAPHS = LibrarySwitches(
+    {
+        "torchtitan": "In torchtitan, turn off optim.enable_accelerator_graph (enable_cuda_graph before 0.5).",
+        "megatron.core": "In Megatron, omit --optimizer-cuda-graph.",
+    }
+)
 SYMMETRIC_MEMORY = LibrarySwitches(
     {
         "torchtitan": (
-            "In torchtitan, turn off compile.enable_async_tensor_parallel and parallelism.enable_fsdp_symm_mem, "
-            'and use moe_comm_backend="standard".'
+            "In torchtitan, unset parallelism.fsdp_symm_mem_scope, and omit AsyncTensorParallelTransform and "
+            "DistMoeTransform."
         )
     }
 )
 DEEP_EP = LibrarySwitches(
     {
-        "torchtitan": 'In torchtitan, use moe_comm_backend="standard".',
+        "torchtitan": "In torchtitan, keep the default AllToAllTokenDispatcher.",
         "megatron.core": "In Megatron, pass --moe-token-dispatcher-type alltoall, without --moe-enable-deepep.",
     }
 )

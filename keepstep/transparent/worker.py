@@ -15,7 +15,7 @@ from keepstep.core.events import BackwardPassesCounted, CensusTaken, LimitsNotic
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import backward_loss, notices, sandbox, unprotected
+from keepstep.transparent import backward_loss, notices, recapture, sandbox, unprotected
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census.service import Census
 from keepstep.transparent.changes.report import RateReport
@@ -78,6 +78,7 @@ class TransparentWorker:
         tensors = TensorState(session)
         collectives = Collectives(session, tensors.peers.shards)
         tensors.inject(faults)
+        recapture.attach(collectives.issuer, faults)
         script = self._script = ScriptState(Heap(tensors.storages), tensors, collectives)
         self._inputs = RankInputs(
             process_inputs(),

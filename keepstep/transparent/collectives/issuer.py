@@ -21,6 +21,7 @@ from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.connections.unobserved import UnobservedResults
 from keepstep.transparent.collectives.faking import fake_collective
+from keepstep.transparent.collectives.graphs import FAKED, CapturedCall, GraphContents, graph_table
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.calls import (
     MESSAGES,
@@ -37,7 +38,7 @@ from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.tap import Tap, Traffic
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.process.executor_tasks import SubmitSite, tasks
-from keepstep.wire.memory.flight_recorder import group_label
+from keepstep.wire.memory.flight_recorder import CODES, group_label
 from keepstep.worker.groups.call_forms import UNSET_TIMEOUT, RawCall, is_synchronous
 from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
@@ -45,7 +46,7 @@ from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattened
 from keepstep.worker.process import overhead
-from keepstep.worker.process.cuda_graphs import note_captured_collective
+from keepstep.worker.process.cuda_graphs import is_capturing, note_captured_collective, relaxed_capture_mode
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.forked_children import ThreadLocal
@@ -84,6 +85,7 @@ class Issuer:
         routes: Those of the groups that have launched a direct collective in this segment, outside a replay. The
             log is of no use after that, so their later NCCL collectives are direct without another decision.
         agreement: The outcome of the last recovery, until the commit point after it.
+        recoveries: Grows whenever this process takes on a rank, or gets new communicators.
         lasting_problems: Those that apply to all later segments too.
         timed_out: The error of each group whose timeout has expired. As with gloo, it cannot be used again.
         counts_unlogged: Commit barriers are in use, so misaligned ranks must be detected even without a log.
@@ -109,6 +111,9 @@ class Issuer:
         self._untracked_groups: set[str] = set()  # with NCCL collectives since protection has ended
         self.dispatcher: Dispatcher | None = None
         self.agreement: Agreement | None = None
+        self.recoveries = 0
+        # In a call that may capture a wrapper's graph: the name of a collective in each graph that it has captured.
+        self._call_graphs: dict[object, str] | None = None
         self.lasting_problems: dict[str, Problem] = {}
         self.counts_unlogged = True
         self.has_untracked_work = False
@@ -125,7 +130,10 @@ class Issuer:
 
     def go_live(self) -> None:
         """End the warm-up, and clear `session.groups.warming_up`. Call after `load_state` and before `start_replay`."""
+        if graph_table.has_unseen_fakes:
+            self._reject(FAKED)
         self.results.clear()
+        self.recoveries += 1
         self.is_replacement = True
         self.log.in_setup = False
         with self._session.lock:
@@ -199,6 +207,8 @@ class Issuer:
             task.site.communicates = True
         if groups.warming_up:
             groups.faked_collectives += len(calls)
+            if sample is not None and sample.is_cuda and is_capturing():
+                graph_table.add_faked()
             return _one_work([fake_collective(group, call, mode, self.results, self.tap) for call in calls])
         if group.spec.key not in self.table.specs:
             raise RuntimeError(f"{name}: the process group was destroyed before the last optimizer step")
@@ -213,9 +223,7 @@ class Issuer:
         groups.collectives += len(calls)
         self._segment.collectives = groups.collectives  # shows which rank is missing in a hang
         if sample is not None and sample.is_cuda and torch.cuda.is_current_stream_capturing():
-            note_captured_collective()
-            self.lasting_problems["graph"] = Problem(name, *CAPTURED)
-            return self._pass_through(group, calls, mode, CAPTURED)
+            return self._capture(group, calls, mode)
         if not all(is_replayable(name) for name, _ in calls):
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self.log.retains and self.agreement is None:
@@ -350,6 +358,16 @@ class Issuer:
         if (groups.observing and groups.failed) or (groups.aborted and self._session.released):
             raise RuntimeError(groups.failed or "the other ranks have exited")
 
+    def _route(self, link: GenerationGroups, key: str, channel: str) -> DirectRoute:
+        return DirectRoute(
+            link=link,
+            group=key,
+            channel=channel,
+            inner=link.inners[key],
+            recorder=link.recorders.get(key),
+            hold_script=functools.partial(self._hold_script, link),
+        )
+
     def _launch_direct(
         self,
         link: GenerationGroups,
@@ -361,14 +379,7 @@ class Issuer:
     ) -> DirectWork:
         began_ns = time.monotonic_ns()
         key = group.spec.key
-        route = DirectRoute(
-            link=link,
-            group=key,
-            channel=names[0],
-            inner=link.inners[key],
-            recorder=link.recorders.get(key),
-            hold_script=functools.partial(self._hold_script, link),
-        )
+        route = self._route(link, key, names[0])
         observers: list[Callable[[], Any]] = []
         is_message = calls[0].name in MESSAGES
         has_own_communicator = is_message and mode is not Mode.BATCH and route.inner.has_pair_communicators
@@ -463,6 +474,135 @@ class Issuer:
             time.sleep(POLL_S)
         raise error
 
+    # ---- CUDA graphs ----------------------------------------------------------------------------
+
+    def begin_graphed_call(self) -> bool:
+        """Return whether a wrapper may capture or replay its graph, until `end_graphed_call`. All ranks agree on it.
+
+        NCCL requires that agreement, and a survivor's log cannot serve a graph. So a repeated segment is eager.
+        """
+        log = self.log
+        self.traffic.graphed_calls += 1
+        if self._groups.warming_up:
+            return False
+        for key in list(self._pending):  # a capture cannot wait for these
+            self._wait_for_logged(key)
+        with log.lock:
+            while self.dispatcher is None or self.dispatcher.link.is_broken:
+                if self._groups.observing or self._session.released:
+                    break
+                log.lock.wait(POLL_S)
+            if self.is_replacement or self.agreement is not None:
+                return False
+            log.is_replayable = False  # so the call cannot continue in another generation
+        self._call_graphs = {}
+        return True
+
+    def end_graphed_call(self, own_graph: object) -> None:
+        """End protection if the call has captured collectives in any graph but the wrapper's own."""
+        graphs = self._call_graphs or {}
+        self._call_graphs = None
+        for graph, name in graphs.items():
+            if graph is not own_graph:
+                self._note_lasting_graph(name)
+
+    def _note_lasting_graph(self, name: str) -> None:
+        """End protection, because a graph that nothing would capture again holds the collective `name`."""
+        note_captured_collective()
+        with self.log.lock:
+            self.lasting_problems["graph"] = self.log.problems["graph"] = Problem(name, *CAPTURED)
+
+    def _capture(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
+        """Add NCCL operations to the graph that the current stream captures."""
+        log = self.log
+        key = group.spec.key
+        first_name = calls[0][0]
+        graphs = graph_table.capturing()
+        if not (group.spec.uses_nccl and is_replayable(first_name)):
+            self._note_lasting_graph(first_name)
+            return self._pass_through(group, calls, mode, CAPTURED)
+        if self._call_graphs is None or not graphs:
+            self._note_lasting_graph(first_name)
+        self._wait_for_logged(key)
+        with log.lock:
+            log.is_replayable = False
+            while (link := self._ready_link(key)) is None:
+                log.lock.wait(POLL_S)
+        assert isinstance(link.fabric, NcclFabric)
+        for graph in graphs:
+            if self._call_graphs is not None and graph not in self._call_graphs:
+                self._call_graphs[graph] = first_name
+                link.fabric.graph_destroyers[graph] = graph_table.destroyer_of(graph)
+        for name, arguments in calls:
+            call = CallSummary(name, arguments, nccl=True)
+            route = self._route(link, key, group.channel_of(call))
+            graph_table.add(CapturedCall(route, name, call.output_bytes))
+        try:
+            return route.inner.launch_captured(calls, grouped=mode is Mode.BATCH) or _ON_CURRENT_STREAM
+        except RuntimeError as error:
+            if "graph" in self.lasting_problems:
+                raise
+            with relaxed_capture_mode():
+                route.on_launch_error(error)
+
+    def replay_graph(self, contents: GraphContents, replay: Callable[[], None]) -> None:
+        """Replay a graph that holds collectives, as one direct collective on each of its channels."""
+        log = self.log
+        if self._groups.warming_up:
+            replay()
+            return
+        calls = list(contents.first_calls.values())
+        for call in calls:
+            self._wait_for_logged(call.route.group)
+        with log.lock:
+            # After a failure in this segment, the rank restarts. That is no reason to reject the graph.
+            while self.dispatcher is None and not log.is_replayable:
+                self.check_recoverable()
+                log.lock.wait(POLL_S)
+            reason = contents.why_not_replayable()
+            log.is_replayable = False
+            if self.counts_unlogged:
+                log.unlogged.update(contents.counts)
+        if reason:
+            self._reject(reason)
+        self._groups.collectives += contents.counts.total()
+        self._segment.collectives = self._groups.collectives
+        if log.retains:
+            self._replay_tracked(calls, contents.lock, replay)
+        else:
+            note_captured_collective()  # no abort may release an untracked graph's kernels
+            replay()
+
+    def _replay_tracked(
+        self, calls: list[CapturedCall], lock: threading.Lock, replay: Callable[[], None]
+    ) -> None:
+        fabric = calls[0].route.link.fabric
+        assert isinstance(fabric, NcclFabric)
+        stream = torch.cuda.current_stream(fabric.device)
+        work = DeviceWork(fabric)
+        work.reached = stream.record_event()
+        # The launch blocks on a full queue, so the work is tracked first.
+        fabric.may_hold_unsent_data = True
+        fabric.note_launch(work)
+        for route, name, output_bytes in calls:
+            positions = []
+            # A receive that stays open until the graph ends would look like a wait for its sender.
+            if route.recorder is not None and name not in MESSAGES:
+                positions.append(route.recorder.enter(CODES[name], output_bytes))
+            self.direct.add(route, work, f"a CUDA graph with {name}", positions)
+        try:
+            with lock:
+                fabric.check()
+                replay()
+        except RuntimeError as error:
+            calls[0].route.on_launch_error(error)
+        finally:
+            work.note_ordered(stream)
+
+    def _reject(self, reason: str) -> NoReturn:
+        self.on_diverged(reason)
+        raise RuntimeError(reason)
+
     # ---- logged ---------------------------------------------------------------------------------
 
     def _log_and_launch(
@@ -488,8 +628,7 @@ class Issuer:
             dispatcher = self.dispatcher
             launches = not mismatch and dispatcher is not None and dispatcher.enqueue(entries)
         if mismatch:
-            self.on_diverged(mismatch)
-            raise RuntimeError(mismatch)
+            self._reject(mismatch)
         if launches and dispatcher is not None:
             dispatcher.launch(entries)
         for call, work in zip(calls, works, strict=True):
@@ -567,9 +706,9 @@ class Issuer:
         parsed = [
             CallSummary(name, arguments, nccl=group.spec.uses_nccl)
             for name, arguments in calls
-            if problem is None or (problem is not CAPTURED and is_replayable(name))
+            if problem is None or is_replayable(name)
         ]
-        is_on_device = problem is CAPTURED or (bool(parsed) and parsed[0].device.type == "cuda")
+        is_on_device = bool(parsed) and parsed[0].device.type == "cuda"
         if is_on_device:
             self._wait_for_logged(key)
         with log.lock:
@@ -593,8 +732,6 @@ class Issuer:
         if problem is None and mode is not Mode.BATCH and is_on_device:
             # PyTorch's C++ callers cannot take None from a group that is written in Python.
             return inner.launch_untracked(calls[0]) or _ON_CURRENT_STREAM
-        if isinstance(inner, NcclGroup) and problem is CAPTURED:
-            return inner.launch_captured(calls, grouped=mode is Mode.BATCH) or _ON_CURRENT_STREAM
         batched = isinstance(inner, NcclGroup) and mode is Mode.BATCH
         with inner.batch() if batched else contextlib.nullcontext():
             works = [getattr(inner, name)(*arguments) for name, arguments in calls]

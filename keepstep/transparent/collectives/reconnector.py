@@ -163,6 +163,7 @@ class Reconnector:
         assert link is not None
         with log.lock:
             self._issuer.agreement = self._agreement
+            self._issuer.recoveries += 1
             mismatch = next(filter(None, map(self._agreement.mismatch_reason, log.entries())), None)
             if not mismatch:
                 specs = [spec for spec in table.specs.values() if spec is not table.world]

@@ -12,11 +12,16 @@ from keepstep.transparent.collectives.operations.calls import CallSummary
 
 @dataclass(slots=True)
 class Traffic:
-    """The collectives that a tap would have seen, from which a drill's cost is predicted."""
+    """The collectives that a tap would have seen, from which a drill's cost is predicted.
+
+    Attributes:
+        graphed_calls: The calls of code that is or will be in a CUDA graph, whose collectives no tap sees.
+    """
 
     collectives: int = 0
     input_bytes: int = 0
     output_bytes: int = 0
+    graphed_calls: int = 0
 
     def count(self, call: CallSummary) -> None:
         """Add a collective."""

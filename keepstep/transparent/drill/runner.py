@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from keepstep.core.drill_budget import DrillScope
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
-from keepstep.transparent import sandbox
+from keepstep.transparent import recapture, sandbox
 from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
@@ -113,6 +113,7 @@ class DrillRunner(StateSource):
             with contextlib.suppress(Exception):  # a spare reports that
                 compiler_loading.load_compiler()  # as early as a spare, so that the drill covers it
             collectives.issuer.on_diverged = self._on_diverged
+            recapture.attach(collectives.issuer)
             sandbox.load_history(self.record.route.files)
             self._takeover = Takeover(self._script, self)
 

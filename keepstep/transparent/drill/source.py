@@ -38,6 +38,7 @@ FIRST_PATIENCE_S, MAX_PATIENCE_S = 2.0, 16.0
 OVERRUN_PAUSE_S = 86_400.0
 KEEP_OFFER_S = 120.0
 MEMORY_SHARE = 0.5  # of the node's spare memory, for the results of collectives; the drill may be there too
+GRAPHED = "its steps use a CUDA graph, whose collectives cannot be recorded"
 _POLL_S = 0.05
 _MIN_REPORTED_S = 0.1  # each report is a note in the ledger
 
@@ -202,7 +203,8 @@ class DrillSource:
     def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
-        self._recent_steps.end_step(self._script.collectives.issuer.take_traffic())
+        traffic = self._script.collectives.issuer.take_traffic()
+        self._recent_steps.end_step(traffic)
         if self._server is None:
             return
         try:
@@ -212,6 +214,8 @@ class DrillSource:
                 self._constants.publish(record)
             self._yield_memory(self._server, 0 if record is None else record.state.step)
             if (tapped := self._tapped) is not None:
+                if traffic.graphed_calls and isinstance(tapped.tap, CollectiveRecorder):  # as in a validation
+                    tapped.tap.abandon(GRAPHED)
                 with tapped.drill.clock.running():
                     self._continue_tapping(self._server, tapped)
                 self._settle(tapped.drill)
@@ -266,9 +270,12 @@ class DrillSource:
         limit_bytes = drill.recording_limit_bytes = int(MEMORY_SHARE * room_bytes)
         usual = self._recent_steps.usual()
         plan = drill_budget.plan_drill(state_bytes, usual.volume(drill.distinct_bytes), limit_bytes)
+        is_graphed = bool(usual.traffic.graphed_calls)
+        if is_graphed and plan.scope is not DrillScope.WARM_UP:
+            plan = DrillPlan(DrillScope.RESTORE, GRAPHED)
         if self._overrun is not None and running_s() < self._overrun_until_s:
             plan = min(plan, self._overrun, key=lambda candidate: candidate.scope)
-        elif plan.scope is DrillScope.RESTORE and drill.distinct_bytes is None:
+        elif plan.scope is DrillScope.RESTORE and drill.distinct_bytes is None and not is_graphed:
             if_all_equal = drill_budget.plan_drill(state_bytes, usual.volume(0), limit_bytes)
             if if_all_equal.scope is DrillScope.STEPS:
                 self._reserve(drill)

@@ -59,6 +59,7 @@ class NcclFabric(GlooFabric):
     Attributes:
         device: Has no index until the script has shown its GPU. Using another one would create a context there.
         retries_steps: The script continues after an abort, as in model-aware mode.
+        graph_destroyers: By CUDA graph that uses the communicators, the function that destroys it.
     """
 
     def __init__(self, hostname: str, device: torch.device) -> None:
@@ -75,6 +76,9 @@ class NcclFabric(GlooFabric):
         self.on_device_error: Callable[[Exception], None] = lambda error: None
         self.setup_timeout_s: Callable[[float], float] = lambda group_timeout_s: group_timeout_s
         self.on_setup: Callable[[float], None] = lambda setup_s: None  # a communicator has connected
+        self.graph_destroyers: weakref.WeakKeyDictionary[object, Callable[[], None]] = (
+            weakref.WeakKeyDictionary()
+        )
         self._connecting_gloo: set[str] = set()  # the names of those groups
         self._aborted_flag: torch.Tensor | None = None
         self._launched: weakref.WeakKeyDictionary[DeviceWork, None] = weakref.WeakKeyDictionary()  # in order
@@ -292,7 +296,16 @@ class NcclFabric(GlooFabric):
             waited_s = now_s - since_s
             return waited_s > timeout_s or (waited_s > BLOCKED_LAUNCH_S and self.is_launching())
 
-        return run_concurrently([group.abort for group in self.groups], gives_up)
+        def destroy_graphs() -> None:
+            torch.cuda.set_device(self.device)
+            for destroy in list(self.graph_destroyers.values()):
+                destroy()
+
+        calls: list[Callable[[], None]] = [group.abort for group in self.groups]
+        # An abort waits until the graphs are destroyed. That waits for a blocked replay, which only the abort ends.
+        if self.graph_destroyers:
+            calls.append(destroy_graphs)
+        return run_concurrently(calls, gives_up)
 
     def drain(self, timeout_s: float) -> bool:
         """After an abort, wait for all queued work on the device. False on timeout."""

@@ -133,8 +133,13 @@ def _is_captured(stream: torch.cuda.Stream) -> bool:
         return False
 
 
+def has_captured() -> bool:
+    """Return whether this process has ever begun a capture."""
+    return bool(_capture_streams)
+
+
 def note_captured_collective() -> None:
-    """Call before a collective is launched into a capture."""
+    """Call if a graph that no abort may destroy holds a collective."""
     global _has_captured_collective
     _has_captured_collective = True
 
@@ -147,4 +152,4 @@ def note_lent_communicator() -> None:
 
 def may_hold_communicators() -> bool:
     """Return whether a graph may use a communicator. NCCL's abort would then wait until that graph is destroyed."""
-    return _has_captured_collective or (_has_lent_communicator and bool(_capture_streams))
+    return _has_captured_collective or (_has_lent_communicator and has_captured())

@@ -175,6 +175,8 @@ INTERNALS: dict[str, str] = {
     "torch.cuda._exchange_device": TRANSPARENT,
     "torch.cuda._maybe_exchange_device": TRANSPARENT,
     "torch.cuda.CUDAGraph.capture_begin": TRANSPARENT,
+    "torch.cuda.CUDAGraph.capture_end": TRANSPARENT,
+    "torch.cuda.CUDAGraph.replay": TRANSPARENT,
     "torch.jit._builtins._find_builtin": TRANSPARENT,
     "torch.jit._builtins._register_builtin": TRANSPARENT,
     "torch.nn.parallel.DistributedDataParallel._ddp_init_helper": TRANSPARENT,

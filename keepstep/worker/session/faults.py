@@ -12,7 +12,7 @@ import random
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -99,6 +99,18 @@ class Faults:
                 self._on_forward(functools.partial(self._inject, number, fault))
             elif fault.at == "backward":
                 self._in_backward(number, fault)
+
+    def before_replay(self) -> None:
+        """Inject the faults of forward and backward, whose hooks a CUDA graph does not run."""
+        for number, fault in self._due():
+            if fault.at in ("forward", "backward") and fault.kind != NAN_FAULT:
+                self._inject(number, fault)
+
+    def after_replay(self, gradients: Iterable[torch.Tensor]) -> None:
+        """Inject a NaN fault into the gradients that a CUDA graph has computed."""
+        if any(fault.kind == NAN_FAULT and self._claim(number) for number, fault in self._due()):
+            for gradient in gradients:
+                gradient.mul_(torch.nan)
 
     def begin_update(self) -> None:
         """Arm the faults that fire when the optimizer has updated only some of the parameters."""

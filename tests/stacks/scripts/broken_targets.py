@@ -97,7 +97,10 @@ adapters = [(integration, adapter) for integration in catalog.built_in() for ada
 importlib.import_module("tests.stacks.scripts.mosaic_library")
 absent = []
 for _, adapter in adapters:
-    if importlib.util.find_spec(adapter.module.partition(".")[0]):
+    package = adapter.module.partition(".")[0]
+    if package != "torchtitan" and importlib.util.find_spec(
+        package
+    ):  # this lane's release has no CUDA graphs
         importlib.import_module(adapter.module)
     else:
         absent += adapter.qualified_targets()

@@ -59,5 +59,5 @@ def test_release_that_fails_does_not_keep_the_others_from_running(capsys):
 def test_advice_names_only_the_libraries_in_use(monkeypatch):
     monkeypatch.delitem(sys.modules, "megatron.core", raising=False)
     monkeypatch.setitem(sys.modules, "torchtitan", mock.Mock())
-    assert library_limits.DEEP_EP.fix() == 'In torchtitan, use moe_comm_backend="standard".'
+    assert library_limits.DEEP_EP.fix() == "In torchtitan, keep the default AllToAllTokenDispatcher."
     assert library_limits.TENSOR_PARALLEL_OVERLAP.fix() is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 import traceback
+import weakref
 from typing import Any
 
 from keepstep.patching.pytorch import torch_patches
@@ -19,11 +20,18 @@ class GraphCapture:
 _SELF_CAPTURING = ("torch._inductor", "vllm.")
 
 _captures: list[GraphCapture] = []
+_latest_by_graph: weakref.WeakKeyDictionary[object, GraphCapture] = weakref.WeakKeyDictionary()
 
 
 def graph_captures() -> tuple[GraphCapture, ...]:
     """Return this process's captures, apart from those that a replacement repeats by itself."""
     return tuple(_captures)
+
+
+def forget_capture(graph: object) -> None:
+    """Stop counting the capture of a graph that a replacement captures by itself. `graph` may be None."""
+    if graph in _latest_by_graph:
+        _captures.remove(_latest_by_graph.pop(graph))
 
 
 def count_graph_captures() -> None:
@@ -32,11 +40,12 @@ def count_graph_captures() -> None:
     original = graph_class.capture_begin
 
     @functools.wraps(original)
-    def capture_begin(*args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
+    def capture_begin(graph: object, /, *args: Any, **kwargs: Any) -> None:
+        original(graph, *args, **kwargs)
         frames = traceback.walk_stack(sys._getframe())
         if not any(frame.f_globals.get("__name__", "").startswith(_SELF_CAPTURING) for frame, _ in frames):
             _captures.append(GraphCapture())
+            _latest_by_graph[graph] = _captures[-1]
 
     torch_patches.assign(graph_class, "capture_begin", capture_begin)
 

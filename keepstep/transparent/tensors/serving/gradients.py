@@ -59,12 +59,21 @@ def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = N
     if name in _METADATA:
         with torch._C.DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
-    for value in tree_leaves((args, kwargs)):
-        for owner in _owners if _unwatch(value) else ():
-            if (kept := owner.watched.pop(id(value), None)) is not None and kept.unused() is not None:
-                owner.note_use(kept, value, read=name not in _CLEARING)
+    _note_uses(tree_leaves((args, kwargs)), read=name not in _CLEARING)
     with torch._C.DisableTorchFunctionSubclass():
         return func(*args, **(kwargs or {}))
+
+
+def _note_uses(values: Iterable[Any], *, read: bool) -> None:
+    for value in values:
+        for owner in _owners if _unwatch(value) else ():
+            if (kept := owner.watched.pop(id(value), None)) is not None and kept.unused() is not None:
+                owner.note_use(kept, value, read=read)
+
+
+def note_overwritten(gradients: Iterable[Tensor]) -> None:
+    """Stop watching gradients that a CUDA graph is about to overwrite. Their next use would look like a read."""
+    _note_uses(gradients, read=False)
 
 
 class WatchedTensor(Tensor):
