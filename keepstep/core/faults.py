@@ -13,6 +13,7 @@ POSITIONS = (
     "random",
     "forward",
     "backward",
+    "before_commit",
     "gate",
     "after_gate",
     "update",

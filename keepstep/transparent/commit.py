@@ -434,6 +434,7 @@ class CommitCoordinator:
         # An inference engine draws other samples in each attempt.
         if device_wait.finish() and not self._collectives.issuer.log.follows_samples:
             step_values.recorder.end_segment(point.optimizer)
+        self._faults.at("before_commit")
         if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:
                 self._store.mark_committed()

@@ -15,3 +15,4 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("baselines")]
 def test_default_fault_leaves_losses_to_compare(tmp_path, cases, expected):
     code, result, output = prove_noisy(tmp_path, ["--kill=rank=1,step=7", "--spares=0"], "cuda", *cases)
     assert (code, result["comparison"]["result"]) == expected, output
+    assert result["incidents"][0]["comparison"]["loss_ranks"] == 2, output

@@ -55,8 +55,9 @@ def _read(option: str, kind: str, text: str, ranks: int, *, after_loss: bool) ->
     if fault.at == "setup" and fault.step != 0:
         raise UsageError(f"{option}: fault {text!r}: at=setup is before the first step and requires step=0")
     if after_loss and not re.search(r"\bat\s*=", text):
-        # A loss leaves a GPU only at the commit point. The other two kinds can only be injected into a pass.
-        return replace(fault, at="backward" if kind in (GPU_ERROR, NAN_FAULT) else "gate")
+        # Earlier, a loss may not have left its GPU. At "gate", a mirror has the gradients, so no step is repeated.
+        # The other two kinds can only be injected into a pass.
+        return replace(fault, at="backward" if kind in (GPU_ERROR, NAN_FAULT) else "before_commit")
     return fault
 
 

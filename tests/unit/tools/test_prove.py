@@ -345,7 +345,7 @@ def test_nondeterministic_script_is_judged_by_its_repeated_step(
     body = proof.as_json()
     assert (proof.exit_code, body["deterministic"], body["comparison"]["result"]) == (code, False, result)
     assert body["identical"] is (False if code == 1 else None)
-    assert body["faults"][0]["at"] == ("random" if incident is INCIDENT else "gate")
+    assert body["faults"][0]["at"] == ("random" if incident is INCIDENT else "before_commit")
     assert text in result_text(proof) and "'loss' in step 1 on rank 0" in result_text(proof)
 
 
@@ -382,7 +382,7 @@ def test_only_a_nan_in_forward_excuses_a_clear_difference(fault, result):
 def test_only_faults_without_a_position_move_after_the_loss():
     texts = ["rank=0,step=3", "rank=0,step=3, at = forward"]
     faults = read_faults(texts, texts, 2, gpu_errors=texts, nans=texts, after_loss=True)
-    assert [fault.at for fault in faults] == ["gate", "forward"] * 2 + ["backward", "forward"] * 2
+    assert [fault.at for fault in faults] == ["before_commit", "forward"] * 2 + ["backward", "forward"] * 2
 
 
 def test_difference_with_faults_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
