@@ -32,7 +32,7 @@ DATA_DEPENDENT = {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_outpu
 PHILOX_INCREMENT = 4
 
 _native_copy = torch.library.get_kernel("aten::copy_", "CUDA")
-_overrides = torch.library.Library("aten", "IMPL")
+_overrides = {namespace: torch.library.Library(namespace, "IMPL") for namespace in ("aten", "fsdp")}
 _generator_lock = threading.Lock()
 
 
@@ -45,13 +45,13 @@ def install() -> None:
     for qualified in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"):
         namespace, _, rest = qualified.partition("::")
         name, _, overload = rest.partition(".")
-        if namespace == "aten" and name not in NATIVE:
-            op = getattr(getattr(torch.ops.aten, name), overload or "default")
+        if (namespace == "aten" and name not in NATIVE) or qualified == "fsdp::chunk_cat_mixed_dtype":
+            op = getattr(getattr(getattr(torch.ops, namespace), name), overload or "default")
             if not op.is_view:
                 kernels[qualified] = _kernel(name, op)
     with warnings.catch_warnings(action="ignore"):
         for qualified, kernel in kernels.items():
-            _overrides.impl(qualified, kernel, "CUDA", allow_override=True)
+            _overrides[qualified.partition("::")[0]].impl(qualified, kernel, "CUDA", allow_override=True)
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
