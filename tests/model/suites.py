@@ -1,6 +1,6 @@
 """All models, by the name that selects their tests: `python -m pytest tests/model -k NAME`."""
 
-from tests.model import combiner, nan_retry
+from tests.model import combiner, nan_retry, rehearsal
 from tests.model import worlds as recovery
 from tests.model.checkpoints import choice
 from tests.model.checkpoints import worlds as checkpoints
@@ -14,6 +14,7 @@ SUITES = {
     "transparent": transparent.SUITE,
     "combiner": combiner.SUITE,
     "nan": nan_retry.SUITE,
+    "rehearsal": rehearsal.SUITE,
     "checkpoints": checkpoints.SUITE,
     "own_checkpoints": choice.SUITE,
     "election": election.SUITE,
