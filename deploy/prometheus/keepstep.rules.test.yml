@@ -121,6 +121,29 @@ tests:
 
   - interval: 1m
     input_series:
+      # Rehearsals raise no alert until one is stuck.
+      - series: 'keepstep_job_state{state="rehearsing", instance="c:1", job="keepstep"}'
+        values: "1x30"
+      - series: 'keepstep_incident_open{instance="c:1", job="keepstep"}'
+        values: "1x30"
+      - series: 'keepstep_incidents_total{cause="rehearsal", resolution="rebuilt", instance="c:1", job="keepstep"}'
+        values: "0+1x30"
+      - series: 'keepstep_steps_committed_total{instance="c:1", job="keepstep"}'
+        values: "50x30"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: KeepstepIncidentOpen, exp_alerts: []}
+      - {eval_time: 10m, alertname: KeepstepManyIncidents, exp_alerts: []}
+      - eval_time: 25m
+        alertname: KeepstepNoProgress
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
+            exp_annotations:
+              summary: "The job is running but not committing steps"
+              description: "c:1: no new step in 20 minutes."
+              runbook_url: docs/operations.md#alert-no-progress
+
+  - interval: 1m
+    input_series:
       - series: 'keepstep_steps_committed_total{instance="c:1", job="keepstep"}'
         values: "0+10x5 50x40"
       - series: 'keepstep_job_state{state="running", instance="c:1", job="keepstep"}'

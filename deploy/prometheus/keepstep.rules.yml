@@ -44,7 +44,7 @@ groups:
           runbook_url: docs/operations.md#alert-waiting-for-worker
 
       - alert: KeepstepIncidentOpen
-        expr: keepstep_incident_open == 1
+        expr: keepstep_incident_open == 1 unless on (instance, job) keepstep_job_state{state="rehearsing"} == 1
         for: 2m
         labels:
           severity: critical
@@ -54,7 +54,7 @@ groups:
           runbook_url: docs/operations.md#alert-incident-open
 
       - alert: KeepstepNoProgress
-        expr: increase(keepstep_steps_committed_total[10m]) == 0 and on (instance, job) keepstep_job_state{state="running"} == 1
+        expr: increase(keepstep_steps_committed_total[10m]) == 0 and on (instance, job) keepstep_job_state{state=~"running|rehearsing"} == 1
         for: 10m
         labels:
           severity: critical
@@ -74,7 +74,7 @@ groups:
           runbook_url: docs/operations.md#alert-no-spare
 
       - alert: KeepstepManyIncidents
-        expr: sum by (instance, job) (increase(keepstep_incidents_total[1h])) > 3
+        expr: sum by (instance, job) (increase(keepstep_incidents_total{cause!="rehearsal"}[1h])) > 3
         labels:
           severity: warning
         annotations:

@@ -1,16 +1,26 @@
-"""Print the progress of migrations, one line per stage."""
+"""Print the progress of migrations and rehearsals, one line per stage."""
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from keepstep.cli.output import echo, warn
-from keepstep.client.job import Job, RequestFailed, rows_by_rank, status_of
-from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
+from keepstep.cli.output import echo, echo_json, warn
+from keepstep.client.job import WATCH_INTERVAL_S, Job, RequestFailed, find_incident, rows_by_rank, status_of
+from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
+from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE, EXIT_TEMPFAIL
 
 POLL_S = 0.1
+MAX_SILENCE_S = 60.0  # enough for a controller's restart
+_REHEARSAL_EXIT_CODES = {
+    RehearsalStage.AGREED: 0,
+    RehearsalStage.DIFFERED: EXIT_FAILED,
+    RehearsalStage.FAILED: EXIT_FAILED,
+    RehearsalStage.INCONCLUSIVE: EXIT_INCONCLUSIVE,
+    RehearsalStage.CANCELED: EXIT_INCONCLUSIVE,
+}
 _STAGE_MESSAGES = {
     "asked": "waiting for {waits}",
     "lending": "worker {target} is the target",
@@ -64,3 +74,44 @@ def _report_result(status: dict[str, Any], before: Mapping[int, int | None], spe
             err=True,
         )
     return EXIT_FAILED if stayed else 0
+
+
+def follow_rehearsal(job: Job, number: int, limit_s: float, flags: str, *, as_json: bool) -> int:
+    """Print the stages and the result of a rehearsal, and return the exit code."""
+    began_s = time.monotonic()
+    rehearsal = None
+    for rehearsal in _rehearsal_changes(job, number, began_s + limit_s):
+        echo(f"{time.monotonic() - began_s:7.2f} s  {describe_rehearsal(rehearsal)}", err=as_json)
+    exit_code = _REHEARSAL_EXIT_CODES.get(rehearsal["stage"]) if rehearsal else None
+    incident = None
+    if rehearsal and rehearsal["incident"]:
+        echo(f"more: keepstep incidents show {rehearsal['incident']}{flags}", err=as_json)
+        with contextlib.suppress(RequestFailed):  # the job may just have ended
+            incident = find_incident(job, rehearsal["incident"]) if as_json else None
+    if as_json:
+        echo_json({"rehearsal": rehearsal, "incident": incident})
+    if exit_code is None:
+        warn(f"the result of rehearsal {number} is not known yet: see `keepstep status{flags}`")
+        return EXIT_TEMPFAIL if limit_s else 0
+    return exit_code
+
+
+def _rehearsal_changes(job: Job, number: int, until_s: float) -> Iterator[dict[str, Any]]:
+    """Yield a rehearsal's stages until its result, `until_s`, or a long silence of the controller."""
+    known = None
+    heard_s = time.monotonic()
+    while True:
+        with contextlib.suppress(RequestFailed):
+            status = status_of(job, most=1)
+            heard_s = time.monotonic() if status["live"] else heard_s
+            rehearsal = status["rehearsal"]
+            if rehearsal and rehearsal["number"] > number:
+                return
+            if rehearsal and rehearsal["number"] == number and rehearsal != known:
+                known = rehearsal
+                yield rehearsal
+            if status["exit_code"] is not None or (known and known["stage"] in _REHEARSAL_EXIT_CODES):
+                return
+        if time.monotonic() >= min(until_s, heard_s + MAX_SILENCE_S):
+            return
+        time.sleep(WATCH_INTERVAL_S)

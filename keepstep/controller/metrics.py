@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from keepstep.ledger.store import Ledger
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-JOB_STATES = ("setup", "running", "recovering", "migrating", "waiting", "finished", "failed")
+JOB_STATES = ("setup", "running", "recovering", "migrating", "rehearsing", "waiting", "finished", "failed")
 READINESS = ("hot", "warm", "starting")
 NODE_STATES = ("connected", "silent", "disconnected", "lost")
 STEP_BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)

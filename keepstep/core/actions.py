@@ -316,6 +316,23 @@ class KillWorker:
     signal: str = "SIGTERM"  # sent at the start of the grace period
 
 
+@message("SignalRehearsal")
+class SignalRehearsal:
+    """Tell a rank to signal a rehearsal in the commit barrier of `step` or a later one. It may be repeated."""
+
+    worker: int
+    generation: int
+    step: int
+
+
+@message("CancelRehearsal")
+class CancelRehearsal:
+    """Tell a rank to commit `step` after all, and to drop a `SignalRehearsal` up to that step."""
+
+    worker: int
+    step: int
+
+
 @message("SaveCheckpoint")
 class SaveCheckpoint:
     """Tell a rank to signal a save in the commit barrier. It replies with `CheckpointStarted`.
@@ -470,6 +487,8 @@ Action = (
     | RefuseRetry
     | SetProtected
     | KillWorker
+    | SignalRehearsal
+    | CancelRehearsal
     | SaveCheckpoint
     | ContinueTraining
     | RescueCheckpoint
@@ -493,6 +512,8 @@ FOR_ONE_WORKER = (
     KeepPerRank,
     ServeMigration,
     Prepare,
+    SignalRehearsal,
+    CancelRehearsal,
     SaveCheckpoint,
     ContinueTraining,
     RescueCheckpoint,

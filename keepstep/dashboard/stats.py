@@ -141,7 +141,7 @@ def stats_of_rows(
         points, width, lows=times_s, highs=times_s, sums=np.nan_to_num(times_s), counts=~np.isnan(times_s)
     )
     # The step that an open incident delays has no report yet.
-    halted = status.get("state") in ("recovering", "waiting")
+    halted = status.get("state") in ("recovering", "rehearsing", "waiting")
     halted_s = max(0.0, now_s - float(edges_s[-1]) - median_step_s) if halted else 0.0
     return RunStats(
         status=status,

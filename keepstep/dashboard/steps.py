@@ -64,7 +64,10 @@ class StepHistory:
         for folder in self._folders:
             if not self._drain(partial(self._read_folder, folder), deadline_s):
                 return False
-        leave_alone = snapshot.connection != "live" or snapshot.status["state"] == "recovering"
+        leave_alone = snapshot.connection != "live" or snapshot.status["state"] in (
+            "recovering",
+            "rehearsing",
+        )
         if leave_alone or (address := snapshot.job.address()) is None:
             return True
         for node in self._nodes_to_ask(snapshot.status):

@@ -17,6 +17,7 @@ from keepstep import clock
 from keepstep.core.overhead import with_added_time
 from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.state.rehearsal import Rehearsal
 from keepstep.core.state.spares import UNAVAILABLE
 from keepstep.core.state.verification import Verification
 from keepstep.ledger.exclusions import ExclusionRecord
@@ -68,6 +69,8 @@ def live_status(
         "protection": snapshot.get("protection"),
         "protection_mode": snapshot.get("protection_mode"),
         "verification": snapshot.get("verification"),
+        "rehearsal": snapshot.get("rehearsal"),
+        "can_rehearse": snapshot.get("can_rehearse", False),
         "notices": snapshot.get("notices", []),
         "checkpoints": snapshot.get("checkpoints"),
         "exit_code": snapshot["exit_code"],
@@ -168,6 +171,7 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
     end: dict[str, Any] = {}
     mode: dict[str, Any] = {}
     verification = Verification()
+    rehearsal = None
     checkpoints = CheckpointTotals()
     for entry in entries:
         body = entry.value()
@@ -188,6 +192,9 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
             places[body["worker"]] = body
         elif entry.kind == "note" and body.get("about") == "checkpoint":
             checkpoints.add(body)
+        elif entry.kind == "note" and body.get("about") == "rehearsal":
+            rehearsal = Rehearsal.from_body(body).body()
+            verification.record_rehearsal(body)
         elif entry.kind == "end":
             end = {**body, "ended_s": entry.time_s}
     exit_code = end.get("exit_code")
@@ -239,6 +246,8 @@ def past_status(entries: Iterable[LedgerEntry]) -> dict[str, Any]:
         "verification": verification.body(job["world_size"], drills_on=mode["drill_interval_s"] > 0)
         if mode.get("mode") == TRANSPARENT
         else None,
+        "rehearsal": rehearsal,
+        "can_rehearse": False,
         "notices": verification.notices,
         "checkpoints": checkpoints.body(job["checkpoint_dir"]) if "checkpoint_dir" in job else None,
         "overhead": with_added_time(end["overhead"]) if end.get("overhead") else None,

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
-from keepstep.core.checkpoints.barrier import end_of_protection, nan_found
+from keepstep.core.checkpoints.barrier import end_of_protection, nan_found, rehearsal_due
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import BACKWARD_LOSS_KEY, Course, Generation, Lineage
 from keepstep.core.worker.events import (
@@ -33,11 +33,11 @@ from keepstep.transparent.device_wait import CaptureAbandoned, DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.nan_retry import NanRetry
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
+from keepstep.transparent.step_retry import StepRetry
 from keepstep.transparent.takeover.recovery import RecoveryThread
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared
 from keepstep.transparent.tensors.findings import ReplicasUnknown
@@ -157,7 +157,7 @@ class CommitCoordinator:
         self._reports = ReportWriter(session.identity.run_dir, session.worker, session.world_size)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._nan_watch = NanWatch(session, self._parameters)
-        self._nan_retry = NanRetry(session, script.tensors, mirror)
+        self._retry = StepRetry(session, script.tensors, mirror, lambda: recovery.settled)
         self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)
         self._is_in_setup = False  # all commit points so far were empty updates
         self._uses_barriers = True  # False once the ranks are misaligned, or have finished
@@ -207,7 +207,7 @@ class CommitCoordinator:
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
         self._saver.committed(record)
-        self._nan_retry.committed(record)
+        self._retry.committed(record)
         self._state_reports.after_update(optimizer, recovering=True)
         self._mirror.after_update(described=self._state_reports.described)
         self._files.resume(record)
@@ -244,7 +244,7 @@ class CommitCoordinator:
         self._faults.end_block()
         backward_loss.recorder.end_step(waits_for_gpu=self._captures and not self._is_paused)
         if self._only_counts_steps:
-            self._nan_retry.check_unprotected(point.optimizer)
+            self._retry.check_unprotected(point.optimizer)
             return
         self._check_lasting_problems()
         self._collectives.await_tasks()
@@ -428,7 +428,7 @@ class CommitCoordinator:
         device_wait = DeviceWait(self._collectives.wait_idle, is_deferred=self._may_capture_early())
         record = None
         if device_wait.is_deferred or device_wait.finish():
-            self._nan_retry.start(point.optimizer)
+            self._retry.start(point.optimizer)
             with contextlib.suppress(CaptureAbandoned):
                 record = self._timed_capture(point, device_wait)
         # An inference engine draws other samples in each attempt.
@@ -443,13 +443,13 @@ class CommitCoordinator:
                 self._check_copies()
                 self._drills.committed(record)
                 self._saver.committed(record)
-                self._nan_retry.committed(record)
+                self._retry.committed(record)
                 self._plan_checksums()
                 self._collectives.commit()
             session.groups.set_state(place=ScriptPlace.STEP)
             return True
         self._stop_barriers(MISALIGNED)
-        self._nan_retry.check_unprotected(point.optimizer)
+        self._retry.check_unprotected(point.optimizer)
         return False
 
     def _plan_checksums(self) -> None:
@@ -608,9 +608,6 @@ class CommitCoordinator:
         The final barrier has no `point`.
         """
         session, machine = self._session, self._session.machine
-        has_nan = point is not None and self._nan_retry.has_nan()
-        if has_nan:
-            record = None  # without a snapshot and a mirror's entry, no recovery can reach this update
         while True:
             with session.lock:
                 session.lock.wait_for(
@@ -628,7 +625,9 @@ class CommitCoordinator:
             assert generation is not None
             if self._captures:
                 self._verify_recovery()
-            stored = record is not None and self._save(record, after.step, after.digest)
+            veto = None if point is None else self._retry.barrier_signal(generation.number)
+            # Without a snapshot and a mirror's entry, no recovery can reach this update.
+            stored = veto is None and record is not None and self._save(record, after.step, after.digest)
             if point is not None:
                 self._mirror.before_barrier(point, after, stored=stored)
             # A migration's source and its target must not write the same files.
@@ -636,22 +635,33 @@ class CommitCoordinator:
                 restorable=stored and not self._collectives.saves.any_running
             )
             self._faults.at("gate")
-            if self._try_barrier(generation, final=point is None, has_nan=has_nan):
+            if self._try_barrier(generation, point, veto):
                 return True
             if self._collectives.watcher.misaligned:
                 return False
 
-    def _try_barrier(self, generation: Generation, *, final: bool, has_nan: bool) -> bool:
-        """Run the barrier once. A whole recovery may happen whenever the lock is not held."""
+    def _why_no_rehearsal(self) -> str | None:
+        """Return why this rank should not restart at this commit point, or None."""
+        if self._session.checks.failing or self._is_paused:
+            return "it is not protected at this step"
+        if self._is_unrepeatable:
+            return FIRST_COMMUNICATION
+        return "the script is saving a checkpoint of its own" if self._collectives.saves.any_running else None
+
+    def _try_barrier(self, generation: Generation, point: CommitPoint | None, veto: int | None) -> bool:
+        """Run the barrier once. A whole recovery may happen whenever the lock is not held.
+
+        A `veto` is this rank's contribution if the step must not be committed.
+        """
         session, machine = self._session, self._session.machine
         end_signal = end_of_protection(generation.number)
-        nan_signal = nan_found(generation.number)
+        final = point is None
         proposes_end = not final and self._end.propose()
         with session.lock:
             if machine.generation is not generation or not self._recovery.settled:
                 return False
-            if has_nan:  # the state machine must not offer these gradients in a vote
-                contribution = nan_signal
+            if veto is not None:  # the state machine must not offer these gradients in a vote
+                contribution = veto
             else:
                 (entry,) = session.dispatch(GradientsCompleted())
                 assert isinstance(entry, EnterBarrier)
@@ -661,8 +671,15 @@ class CommitCoordinator:
             session.segment.enter(Phase.WAITING if self._end.is_agreed else Phase.GATE)
         pending = self._collectives.barrier(contribution, final=final)
         self._faults.miss_barrier()
-        if pending == nan_signal:
-            self._nan_retry.reject_step(generation, lambda: self._recovery.settled)
+        if point is not None and pending == rehearsal_due(generation.number):
+            is_canceled = self._retry.rehearse(generation, point.optimizer, self._why_no_rehearsal())
+            if (
+                not is_canceled or veto is not None
+            ):  # the rank that has signaled must store its snapshot first
+                return False
+            pending = self._collectives.barrier(contribution, final=False)
+        if pending == nan_found(generation.number):
+            self._retry.reject_step(generation)
             return False
         with session.lock:
             if (

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from keepstep.transparent.nan_retry import check_gradients
+from keepstep.transparent.step_retry import check_gradients
 from tests.cuda.stub import control
 from tests.transparent.test_nan_retry import LAYOUTS, job_of, retried
 from tests.unit.transparent.test_nan_retry import optimizer_with

@@ -168,7 +168,9 @@ MUTANTS = {
     "rehearsal: check the stashes": Mutant(
         replace(REPLICAS, failed_stashes=2), "is lost although", {"check_stashes": False}
     ),
-    "rehearsal: cancel for good": Mutant(replace(REPLICAS, cancels=1), "published", {"cancel_is_final": False}),
+    "rehearsal: cancel for good": Mutant(
+        replace(REPLICAS, cancels=1), "published", {"cancel_is_final": False}
+    ),
     "rehearsal: roll while waiting": Mutant(
         replace(SHARDS, cancels=1, crash=1), "deadlock", {"roll_while_waiting": False}
     ),

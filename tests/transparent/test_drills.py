@@ -59,6 +59,7 @@ NOT_DRILLED_HERE = {
     "corrupted.py": "corrupts a weight on purpose",
     "dated_checkpoints.py": "drilled in test_rotation.py",
     "prefetching.py": "drilled in test_prefetchers.py",
+    "rehearsed.py": "has the loop of nan_gradients.py, and hides state on purpose",
     "resumes_itself.py": "is unprotected on purpose",
     "debugged.py": "waits for input on purpose",
     "descriptors.py": "drilled in test_descriptors.py",

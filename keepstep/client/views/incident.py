@@ -387,6 +387,8 @@ def _suggested_action(incident: Mapping[str, Any]) -> str:
         return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
     if _recovery_failed(incident):
         return 'fix the cause under "because", then restart the job'
+    if incident.get("cause") == "rehearsal" and incident.get("resolution") == "rebuilt":
+        return 'docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else "none"
     words = _ACTIONS.get(str(incident.get("resolution")), "")
     return f'{words}; docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else words
 

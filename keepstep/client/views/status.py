@@ -20,6 +20,7 @@ from keepstep.core.origin import (
     slurm_resume_advice,
 )
 from keepstep.core.overhead import format_overhead, with_added_time
+from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
 from keepstep.core.state.spares import UNAVAILABLE
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import labeled_phases
@@ -201,6 +202,22 @@ def mode_line(status: Mapping[str, Any]) -> str:
     return f"{mode} mode, verified: the census and {counted(verification['drills_passed'], 'drill')} passed"
 
 
+def _rehearsal_lines(status: Mapping[str, Any], flags: str) -> list[str]:
+    """Describe the latest rehearsal, and suggest one to an unverified job that has had none with a result."""
+    rehearsal = status.get("rehearsal")
+    lines = []
+    if rehearsal and (line := describe_rehearsal(rehearsal)) not in mode_line(status):
+        lines.append(line)
+    has_result = rehearsal and rehearsal["stage"] not in (
+        RehearsalStage.CANCELED,
+        RehearsalStage.INCONCLUSIVE,
+    )
+    if status.get("can_rehearse") and not status["verification"]["verified"] and not has_result:
+        risk = "" if status["checkpoints"] else ", with no --checkpoint-dir to fall back on"
+        lines.append(f"  to test a recovery by restarting all ranks{risk}: keepstep rehearse{flags}")
+    return lines
+
+
 def node_table(status: Mapping[str, Any]) -> RenderableType | None:
     """Return the node table, or None for one connected node. Large jobs list only unconnected nodes."""
     from keepstep.client.views.console import Table, Text
@@ -244,7 +261,7 @@ def _format_ranks(ranks: Sequence[int]) -> str:
     return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in parts)
 
 
-def summary_lines(status: Mapping[str, Any]) -> list[str]:
+def summary_lines(status: Mapping[str, Any], flags: str = "") -> list[str]:
     """Return the lines below the tables: protection, spares, backups, mirrors, failover, migrations and backfill."""
     lines = []
     if off := protection_line(status):
@@ -253,6 +270,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(starting_line(status) or "protection on")
     if mode := mode_line(status):
         lines.append(mode)
+    lines += _rehearsal_lines(status, flags)
     lines += status.get("notices") or ()
     lines += overhead_lines(status.get("overhead"))
     lines += checkpoint_lines(status) + directory_lines(status)
@@ -551,7 +569,7 @@ def status_parts(status: dict[str, Any], flags: str) -> list[RenderableType]:
     """
     from keepstep.client.views.console import Text
 
-    lines = summary_lines(status) + incident_lines(status["incident"], flags=flags)
+    lines = summary_lines(status, flags) + incident_lines(status["incident"], flags=flags)
     if status["exit_code"] is None and status["waiting_for"]:
         lines.append(waiting_line(status))
     else:

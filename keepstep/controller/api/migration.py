@@ -1,4 +1,4 @@
-"""Routes for `keepstep migrate`, `drain` and `undrain`."""
+"""Routes for `keepstep migrate`, `drain`, `undrain` and `rehearse`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from starlette.routing import BaseRoute, Route
 
 from keepstep.controller.api.bodies import read_json_object
 from keepstep.controller.api.changes import ChangeQueue
-from keepstep.core.events import DrainRequested, MigrationRequested, UndrainRequested
+from keepstep.core.events import DrainRequested, MigrationRequested, RehearsalRequested, UndrainRequested
 from keepstep.escaping import has_controls
 
 MAX_TEXT = 500
 
 
 def routes(changes: ChangeQueue) -> list[BaseRoute]:
-    """Return `POST /api/moves`, `/api/drains` and `/api/undrains`. A rejected request gets 409 with the
-    reason.
-    """
+    """Return the routes. A rejected request gets 409 with the reason."""
 
     async def move(request: Request) -> Response:
         body = await _body(request, required=("rank",), texts=("to", "reason", "by"))
@@ -37,10 +35,15 @@ def routes(changes: ChangeQueue) -> list[BaseRoute]:
             request, UndrainRequested(**await _body(request, required=("node",), texts=("node",)))
         )
 
+    async def rehearse(request: Request) -> Response:
+        body = await _body(request, required=(), texts=("by",))
+        return await changes.submit(request, RehearsalRequested(**body))
+
     return [
         Route("/api/moves", move, methods=["POST"]),
         Route("/api/drains", drain, methods=["POST"]),
         Route("/api/undrains", undrain, methods=["POST"]),
+        Route("/api/rehearsals", rehearse, methods=["POST"]),
     ]
 
 

@@ -105,7 +105,7 @@ class IncidentCollector:
             return None
         if number == self._newest:
             self._victims[:] = body.get("victims") or ()
-        planned = body.get("cause") in ("migration", "resize") and not body.get("victims")
+        planned = body.get("cause") in ("migration", "resize", "rehearsal") and not body.get("victims")
         if planned or not isinstance(number, int) or number <= self._newest:
             return None
         self._newest, self._victims = number, list(body.get("victims") or ())

@@ -27,6 +27,7 @@ from keepstep.core.state.incident import (
     CHECKPOINT,
     EXCEPTION,
     NAN,
+    REHEARSAL,
     RESIZE,
     SCRIPT_ERROR,
     SUSPICION,
@@ -261,6 +262,8 @@ def _exemption_reason(
     is_harmless = not (record.victims or record.incident.get("steps_lost") or denied)
     if record.incident.get("cause") == RESIZE and outcome is FailureOutcome.GROWN and is_harmless:
         return "the job grew without losing a step"
+    if record.incident.get("cause") == REHEARSAL and is_harmless and (kept or stopped):
+        return "a requested rehearsal"
     if not kept:
         return None
     return "a needless recovery" if _why_needless(record, outcome) else _why_nothing_failed(record)
@@ -413,6 +416,8 @@ def _cause(record: FailureRecord) -> Finding:
     match kind:
         case "migration":
             return _cause_of_migration(record, reason)
+        case "rehearsal":
+            return Cause.OPERATOR, HIGH, reason
         case "resize":
             return Cause.SCHEDULER, MEDIUM, reason
         case "hardware" if _STALLED_GPU not in reason:

@@ -2,7 +2,8 @@
 
 The barrier reduces one number with `max`: 0, or a number above the generation's. A planned switch has the highest
 priority, because a migration target is waiting for it. A request that it hides is signaled again. Only the end of
-protection exceeds it, after which nothing is saved or migrated, and a NaN, after which the step is not committed.
+protection exceeds it, after which nothing is saved or migrated, and a rehearsal or a NaN, after which the step
+is not committed.
 """
 
 from __future__ import annotations
@@ -30,9 +31,14 @@ def end_of_protection(generation: int) -> int:
     return encode(generation, generation + 1, BarrierRequest.NONE) + 1
 
 
+def rehearsal_due(generation: int) -> int:
+    """Return the contribution that makes all ranks wait for their restart, or else run the barrier again."""
+    return end_of_protection(generation) + 1
+
+
 def nan_found(generation: int) -> int:
     """Return the contribution that keeps all ranks from committing the step. It exceeds all others."""
-    return end_of_protection(generation) + 1
+    return rehearsal_due(generation) + 1
 
 
 def decode(generation: int, reduced: int) -> tuple[int, BarrierRequest]:

@@ -41,15 +41,24 @@ class ExceptionRaised(ResentEvent):
     hardware: bool = False  # that evidence is an I/O error, for which a worker is replaced at once
 
 
+@message("RehearsalRequested")
+class RehearsalRequested(Event):
+    """The user `by` has asked for a rehearsal."""
+
+    by: str = ""
+
+
 @message("StepRejected")
 class StepRejected(GenerationEvent):
-    """With `--on-nan retry`, some rank's gradients of `step` hold NaN. This worker waits instead of committing it.
+    """This worker waits instead of committing `step`, for a rehearsal or because some rank's gradients hold NaN.
 
     Attributes:
         has_nan: Its own gradients hold NaN or infinity.
         is_loss_finite: None if it has seen no loss.
         is_stored: An agent holds its committed tensors, where a successor finds them.
         is_agreed: A commit barrier has told all ranks, so the others report too.
+        unrepeatable_reason: Why it must not be restarted for a rehearsal.
+        stash_s: The time since the barrier.
     """
 
     worker: int
@@ -60,6 +69,9 @@ class StepRejected(GenerationEvent):
     is_loss_finite: bool | None = None
     is_stored: bool = True
     is_agreed: bool = True
+    is_rehearsal: bool = False
+    unrepeatable_reason: str | None = None
+    stash_s: float = 0.0
 
 
 @message("StorageFailed")

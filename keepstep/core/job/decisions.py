@@ -46,6 +46,7 @@ from keepstep.core.job.restarts_in_place import is_warming_up, successors_in_pla
 from keepstep.core.job.retries.escalation import count_failed_generation, may_reconnect, restart_in_place
 from keepstep.core.job.retries.exceptions import advance_retries
 from keepstep.core.job.retries.nan import why_nan_retry_is_unavailable
+from keepstep.core.job.retries.rehearsal import advance_rehearsal, rehearsal_deadline_s
 from keepstep.core.job.retries.storage import (
     close_outage_if_over,
     outage_deadline_s,
@@ -89,6 +90,7 @@ def advance(state: JobState, now_s: float) -> None:
     close_outage_if_over(state)
     use_last_resorts(state, now_s)
     advance_retries(state, now_s)
+    advance_rehearsal(state, now_s)
     advance_checkpoints(state, now_s)
     if state.phase is not JobPhase.OVER:
         _roll_back_if_saved(state, now_s)
@@ -183,7 +185,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     else:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += [*preemption_deadlines(state, now_s), state.protection.required_by_s]
-    deadlines.append(state.protection.commit_expected_s)
+    deadlines += [state.protection.commit_expected_s, rehearsal_deadline_s(state)]
     deadlines += [*checkpoint_deadlines(state), state.exception_retries.decide_s]
     deadlines += [*resize_deadlines(state, now_s), outage_deadline_s(state, now_s), last_resort_due_s(state)]
     due = [mark for mark in (*deadlines, state.suspicions.due_s, broadcast_due_s(state)) if mark is not None]

@@ -27,6 +27,7 @@ from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.state.mirrors import MirrorLocality
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
+from keepstep.core.state.rehearsal import Rehearsal
 from keepstep.core.state.script_restarts import ScriptRestarts
 from keepstep.core.state.suspicions import GivenUpNode
 
@@ -70,6 +71,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 state.conclude(EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"])))
     state.protection.shards = state.protection.replicas.shards()
     _restore_workers(state, lost)
+    state.cancel_rehearsal("the controller has restarted")
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
         state.incident = incident_from_body(open_incident, clock_shift_s)
@@ -129,6 +131,9 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             forget_protected_start(state)
         case "verification":
             state.verification.restore(body, state.config.world_size)
+        case "rehearsal":
+            state.rehearsal = Rehearsal.from_body(body)
+            state.verification.record_rehearsal(body)
         case "in_place":
             state.recovery.in_place[int(body["worker"])] = (
                 None if body["successor"] is None else int(body["successor"])

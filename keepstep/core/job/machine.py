@@ -137,6 +137,7 @@ from keepstep.core.job.restarts_in_place import restore_failed
 from keepstep.core.job.resuming import check_mode
 from keepstep.core.job.retries.exceptions import exception_raised
 from keepstep.core.job.retries.nan import step_rejected
+from keepstep.core.job.retries.rehearsal import rank_paused
 from keepstep.core.job.retries.storage import storage_failed
 from keepstep.core.job.scheduling.backfill import backfill_ended
 from keepstep.core.job.scheduling.exclusions import exclusions_changed
@@ -318,6 +319,8 @@ class JobMachine:
                 self_check_passed(state, event)
             case ExceptionRaised():
                 exception_raised(state, event, now_s)
+            case StepRejected(is_rehearsal=True):
+                rank_paused(state, event, now_s)
             case StepRejected():
                 step_rejected(state, event, now_s)
             case ScriptFailed():

@@ -1,4 +1,4 @@
-"""Validate and dispatch user requests: migrations, drains and backfill jobs."""
+"""Validate and dispatch user requests: migrations, drains, rehearsals and backfill jobs."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from keepstep.core.events import (
     BackfillRemoved,
     DrainRequested,
     MigrationRequested,
+    RehearsalRequested,
     UndrainRequested,
 )
+from keepstep.core.job.retries.rehearsal import rehearsal_requested, why_reject_rehearsal
 from keepstep.core.job.scheduling.backfill import backfill_added, backfill_removed, why_reject_backfill
 from keepstep.core.job.scheduling.exclusions import undrain_requested, why_reject_undrain
 from keepstep.core.job.scheduling.migration import (
@@ -19,7 +21,14 @@ from keepstep.core.job.scheduling.migration import (
 )
 from keepstep.core.state.job_state import JobState
 
-Request = MigrationRequested | DrainRequested | UndrainRequested | BackfillAdded | BackfillRemoved
+Request = (
+    MigrationRequested
+    | DrainRequested
+    | UndrainRequested
+    | RehearsalRequested
+    | BackfillAdded
+    | BackfillRemoved
+)
 
 
 def rejection_reason(state: JobState, request: Request) -> str | None:
@@ -31,6 +40,9 @@ def rejection_reason(state: JobState, request: Request) -> str | None:
             return why_reject_drain(state, request.node)
         case UndrainRequested():
             return why_reject_undrain(state, request.node)
+        case RehearsalRequested():
+            why = why_reject_rehearsal(state)
+            return why and f"cannot rehearse: {why}"
         case BackfillAdded() | BackfillRemoved():
             return why_reject_backfill(state, request)
 
@@ -46,6 +58,8 @@ def handle_request(state: JobState, request: Request, now_s: float) -> None:
             drain_requested(state, request, now_s)
         case UndrainRequested():
             undrain_requested(state, request.node, now_s)
+        case RehearsalRequested():
+            rehearsal_requested(state, request, now_s)
         case BackfillAdded():
             backfill_added(state, request)
         case BackfillRemoved():

@@ -12,7 +12,9 @@ from keepstep.core.job.protection.backups import ranks_without_backup
 from keepstep.core.job.protection.copies import has_local_mirror
 from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.protection.script_restarts import failure_outcome
+from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.job.scheduling.spare_checks import passed_all_checks
+from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -21,11 +23,13 @@ from keepstep.core.state.spares import UNAVAILABLE
 
 
 def job_phase(state: JobState) -> str:
-    """Return "setup", "running", "migrating", "recovering", "waiting", "finished" or "failed"."""
+    """Return "setup", "running", "migrating", "rehearsing", "recovering", "waiting", "finished" or "failed"."""
     if state.lifecycle.over is not None:
         return "finished" if state.lifecycle.over.exit_code == 0 else "failed"
     if state.lifecycle.finishing:
         return "finished"
+    if state.incident is not None and state.incident.cause == REHEARSAL and not state.lifecycle.restarting:
+        return "rehearsing"
     if (waiting := _waiting(state)) is not None and waiting["until_s"] is not None:
         return "waiting"
     if state.incident is not None:
@@ -120,6 +124,8 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "checkpoints": checkpoint_status(state),
         "checkpoint_node": state.checkpoints.node,
         "verification": _verification(state),
+        "rehearsal": state.rehearsal.body() if state.rehearsal else None,
+        "can_rehearse": why_reject_rehearsal(state) is None,
         "notices": list(state.verification.notices),
         "protection": {
             "on": protection_status.on,

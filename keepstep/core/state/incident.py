@@ -109,7 +109,20 @@ EXCEPTION = "exception"  # a cause: the script raised it, and a replacement retr
 # A cause, and a key of `evidence`: the "step" that was repeated after the "generation", the "reason", and once that
 # is known, whether the NaN has "recurred".
 NAN = "nan"
-CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration", RESIZE, EXCEPTION, NAN)
+# A key of `evidence`: the "step" that was repeated after the "generation". It is also the cause, until a rank fails.
+REHEARSAL = "rehearsal"
+CAUSES = (
+    "death",
+    "suspicion",
+    "hardware",
+    "node",
+    "complaint",
+    "migration",
+    RESIZE,
+    EXCEPTION,
+    NAN,
+    REHEARSAL,
+)
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
 _MAY_CORRUPT = (
     "hardware",
@@ -228,7 +241,7 @@ class Incident:
         """
         if any(known.worker == victim.worker for known in self.victims):
             return
-        if ran_rank and self.cause in WITHOUT_LOSS:
+        if ran_rank and self.cause in (*WITHOUT_LOSS, REHEARSAL):
             self.cause, self.reason = victim.cause, victim.reason
             self.victims.insert(0, victim)
         else:

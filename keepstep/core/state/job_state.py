@@ -41,7 +41,15 @@ from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
 from keepstep.core.state.exclusions import Exclusions, machine_of
 from keepstep.core.state.gpus import GpuUse
-from keepstep.core.state.incident import ITEM_NOTE, MAX_REPEATED_ITEMS, RESIZE, SUSPICION, Incident, Victim
+from keepstep.core.state.incident import (
+    ITEM_NOTE,
+    MAX_REPEATED_ITEMS,
+    REHEARSAL,
+    RESIZE,
+    SUSPICION,
+    Incident,
+    Victim,
+)
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
@@ -53,6 +61,7 @@ from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeH
 from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.protection import ProtectionState
 from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
+from keepstep.core.state.rehearsal import Rehearsal, RehearsalStage, describe_rehearsal, judge_rehearsal
 from keepstep.core.state.resizing import ResizeState
 from keepstep.core.state.script_restarts import ScriptRestarts
 from keepstep.core.state.spares import SparePool
@@ -170,6 +179,8 @@ class JobState:
     failed_generations: FailedGenerations = field(default_factory=FailedGenerations)
     exception_retries: ExceptionRetries = field(default_factory=ExceptionRetries)
     nan_reports: NanReports = field(default_factory=NanReports)
+    rehearsal: Rehearsal | None = None
+    canceled_rehearsal_steps: dict[int, int] = field(default_factory=dict)  # the latest, by worker
     stalls: StallHistory = field(default_factory=StallHistory)
     suspicions: Suspicions = field(default_factory=Suspicions)
     outage: StorageOutage | None = None
@@ -273,7 +284,11 @@ class JobState:
             return pending.follows_failure
         if self.incident is not None and SUSPICION in self.incident.evidence:
             return False
-        is_unplanned = self.incident is not None and self.incident.cause not in ("migration", RESIZE)
+        is_unplanned = self.incident is not None and self.incident.cause not in (
+            "migration",
+            RESIZE,
+            REHEARSAL,
+        )
         return is_unplanned or self.recovery.failure_report is not None
 
     def is_member(self, worker: int) -> bool:
@@ -511,6 +526,22 @@ class JobState:
         self.checkpoints.totals.add(note)
         self.persist("note", note)
 
+    def set_rehearsal_stage(self, stage: RehearsalStage, detail: str) -> None:
+        """Persist and log the next stage or the result of the latest rehearsal."""
+        assert self.rehearsal is not None
+        self.rehearsal.stage = stage
+        self.rehearsal.detail = detail
+        body = self.rehearsal.body()
+        self.verification.record_rehearsal(body)
+        self.persist("note", {"about": REHEARSAL, **body})
+        is_expected = stage.is_active or stage is RehearsalStage.AGREED
+        self.log(describe_rehearsal(body), "info" if is_expected else "warning")
+
+    def cancel_rehearsal(self, why: str) -> None:
+        """Cancel a rehearsal that has not restarted the ranks, without telling them."""
+        if self.rehearsal is not None and self.rehearsal.stage.can_be_canceled:
+            self.set_rehearsal_stage(RehearsalStage.CANCELED, why)
+
     def start_worker(self, node: str, slot: int, reason: str) -> int:
         """Start one worker and return its number."""
         return self.start_workers([(node, slot)], reason)[0]
@@ -650,6 +681,9 @@ class JobState:
             if self.transparent:
                 incident.judge_comparisons()
             self.persist("incident_closed", incident.body())
+            if REHEARSAL in incident.evidence:
+                is_stopping = self.lifecycle.stopping is not None
+                self.set_rehearsal_stage(*judge_rehearsal(incident, is_stopping=is_stopping))
         self.failed_generations = FailedGenerations()
         return incident
 
@@ -692,6 +726,7 @@ class JobState:
         self.close_incident(
             now_s, None if self.lifecycle.finishing else "unresolved", job_succeeded=exit_code == 0
         )
+        self.cancel_rehearsal("the job is ending")
         steps = max(self.progress.published, self.finish.final_step)
         self.record_end(exit_code, by, now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step

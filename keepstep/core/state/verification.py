@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.drill_budget import JOB_SHARE, DrillBudget
+from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
 from keepstep.core.state.segment_coverage import SegmentCoverage, UndrilledSegments
 
 FIRST_RETRY_S = 5.0
@@ -60,6 +62,7 @@ class Verification:
         not_drilled: Rank -> the service that keeps it from being drilled, as a sentence.
         state_differs: What a drill found. It is final, because a later pass covers other steps.
         steps_differ: The same, if the restore was exact.
+        rehearsal_fault: The result of a rehearsal that has differed or failed, until another agrees.
         drill_skipped: Why the latest drill had no result.
         crashes: Rank -> how many of its drills have crashed since the last one with a result.
         next_drill_s: None if the time is yet to be chosen, as after a controller restart.
@@ -87,6 +90,7 @@ class Verification:
     not_drilled: dict[int, str] = field(default_factory=dict)
     state_differs: str = ""
     steps_differ: str = ""
+    rehearsal_fault: str = ""
     drill_skipped: str = ""
     storage_failed_s: dict[int, float] = field(default_factory=dict)  # by rank, since when its drills have
     crashes: dict[int, int] = field(default_factory=dict)
@@ -166,7 +170,7 @@ class Verification:
         """Return why a recovery would be unverified, or None."""
         if self.changed_inputs:  # first, because it may be the cause of the others
             return next(iter(self.changed_inputs.values()))
-        if why := self.why_unrestorable() or self.state_differs:
+        if why := self.why_unrestorable() or self.state_differs or self.rehearsal_fault:
             return why
         if self.census_failed:
             rank = min(self.census_failed)
@@ -211,7 +215,15 @@ class Verification:
             unrestorable=self.unrestorable,
             state_differs=self.state_differs,
             steps_differ=self.steps_differ,
+            rehearsal_fault=self.rehearsal_fault,
         )
+
+    def record_rehearsal(self, body: Mapping[str, Any]) -> None:
+        """Apply `Rehearsal.body`. Agreement in one step's samples verifies nothing."""
+        if body["stage"] in (RehearsalStage.DIFFERED, RehearsalStage.FAILED):
+            self.rehearsal_fault = describe_rehearsal(body)
+        elif body["stage"] == RehearsalStage.AGREED:
+            self.rehearsal_fault = ""
 
     def record_drill(self, rank: int, result: str, detail: str) -> None:
         """Apply the result of a drill."""

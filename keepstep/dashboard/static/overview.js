@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { badge, counted, number, outdated, tiles } from "./format.js";
 
 const STATE_TONES = {
-  running: "good", finished: "good", setup: "busy", migrating: "busy", recovering: "warn", waiting: "warn",
+  running: "good", finished: "good", setup: "busy", migrating: "busy", rehearsing: "busy", recovering: "warn", waiting: "warn",
   stopped: "", requeued: "busy", failed: "bad", lost: "bad", unreachable: "bad",
 };
 const OUTCOMES = { stopped: ["", "■"], requeued: ["", "…"] };

@@ -13,6 +13,7 @@ from keepstep.core.accounting.classify import FailureOutcome, FailureRecord, cla
 from keepstep.core.drill_budget import JOB_SHARE
 from keepstep.core.job.protection.replica_rules import past_replicas
 from keepstep.core.overhead import format_overhead, with_added_time
+from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.text import counted
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.rundir import RunDirectory
@@ -75,7 +76,7 @@ def read_job(place: Path) -> MeasuredJob:
 
 
 def _is_failure(record: FailureRecord) -> bool:
-    """Return whether this counts as a failure. An open incident does, unless it is a requested migration."""
+    """Return whether this counts as a failure. An open incident does, unless it is a requested migration or a rehearsal."""
     if not record.closed:
         record = replace(record, closed=True, incident={**record.incident, "resolution": "moved"})
     return classify(record).counted
@@ -94,6 +95,8 @@ def _recoveries_s(records: Iterable[FailureRecord], joins_s: Sequence[float]) ->
     """Return the recoveries' durations, except where a node joined meanwhile. The model adds that wait itself."""
     durations_s = []
     for record in records:
+        if REHEARSAL in (record.incident.get("evidence") or {}):
+            continue  # it needs no detection, and may restart more ranks than a failure would
         result = classify(record)
         detect_s = record.incident.get("phases_s", {}).get("detect", 0.0)  # precedes the first entry
         has_waited = any(0 < join_s - record.time_s < result.stalled_s - detect_s for join_s in joins_s)

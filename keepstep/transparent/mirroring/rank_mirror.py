@@ -193,7 +193,7 @@ class TransparentMirror:
 
         A lost node takes other ranks' mirrors with it, and those ranks cannot build new ones in mid-segment.
         """
-        # After a NaN, the training thread stashes too. A second writer would drop the index of a complete stash.
+        # To repeat a step, the training thread stashes too. A second writer would drop the index of a complete stash.
         with self._stashing:
             return self._stash(generation, action)
 

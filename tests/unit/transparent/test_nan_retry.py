@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from keepstep.core.worker.settings import WorkerSettings
-from keepstep.transparent.nan_retry import NanRetry, check_gradients
+from keepstep.transparent.step_retry import StepRetry, check_gradients
 
 
 def optimizer_with(gradient, attribute="grad", **attributes):
@@ -40,6 +40,7 @@ def test_nan_counts_unless_the_scaler_has_seen_it(overflows):
 
 
 def test_default_reads_no_gradient():
-    retry = NanRetry(SimpleNamespace(link=SimpleNamespace(welcome=WorkerSettings())), None, None)
+    session = SimpleNamespace(link=SimpleNamespace(welcome=WorkerSettings()), subscribe=lambda *_: None)
+    retry = StepRetry(session, None, None, None)
     retry.start(object())
     assert not retry.has_nan()

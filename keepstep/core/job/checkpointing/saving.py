@@ -14,6 +14,7 @@ from keepstep.core.origin import resume_clause
 from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.state.rehearsal import RehearsalStage
 from keepstep.core.text import size
 
 REQUEST_REPEAT_S = 1.0
@@ -70,6 +71,7 @@ def _may_request(state: JobState) -> bool:
         or state.incident
         or state.moves.pending
         or state.node_health.absent
+        or (state.rehearsal is not None and state.rehearsal.stage is RehearsalStage.WAITING)
     ):
         return False
     # A save from before a recovery may never complete, because some ranks can have missed its barrier.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from keepstep.core.actions import ContinueTraining
 from keepstep.core.events import AgentJoined
 from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
-from keepstep.core.job.failures.worker_loss import process_lost
+from keepstep.core.job.failures.worker_loss import member_lost, process_lost
 from keepstep.core.job.protection.mirrors import reconcile_mirrors
 from keepstep.core.job.scheduling.backfill import reconcile_backfill
 from keepstep.core.job.scheduling.exclusions import avoid_if_excluded
@@ -14,6 +14,7 @@ from keepstep.core.job.scheduling.migration import end_leave_drain, restart_migr
 from keepstep.core.job.scheduling.preemption import preempted_node_joined, preempted_node_lost
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import describe_status
+from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeState
@@ -112,6 +113,15 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
     state.members.apply_labels(facts)
 
 
+def _interrupt_rehearsal(state: JobState, node: str, reason: str, now_s: float) -> None:
+    """Count a lost node as a failure, even if a rehearsal has already killed its ranks."""
+    if state.incident is None or state.incident.cause != REHEARSAL or state.phase.is_past_training:
+        return
+    for number in state.gone():
+        if (worker := state.members.workers[number]).node == node:
+            member_lost(state, worker, "node", f"was lost with node {node} ({reason})", now_s, None)
+
+
 def node_lost(
     state: JobState, node: str, reason: str, now_s: float, first_evidence_s: float | None = None
 ) -> None:
@@ -129,6 +139,7 @@ def node_lost(
     state.node_health.absent.discard(node)
     state.members.withdraw(node)
     reconcile_backfill(state, node, {})
+    _interrupt_rehearsal(state, node, reason, now_s)
     for worker in state.members.of_node(node):
         text = f"was lost with node {node} ({reason})"
         process_lost(state, worker, None, text, now_s, "node", first_evidence_s)

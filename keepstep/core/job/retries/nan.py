@@ -1,8 +1,6 @@
 """`--on-nan retry`: repeat a step whose gradients hold NaN once, and end the job if they do so again.
 
-The commit barrier tells all ranks of the NaN. Each leaves its committed tensors with an agent, reports, and waits. Once
-all have reported, all are killed and restart in place, so no log with the bad sum survives. If a failure comes first,
-it is recovered as usual, and the ranks meet at the barrier again.
+`repeat` has the protocol. If a failure comes first, it is recovered as usual, and the ranks meet at the barrier again.
 
 The open incident is the only memory of a retry. It is in the ledger, and it closes when the step is committed.
 """
@@ -14,12 +12,11 @@ from collections.abc import Collection, Mapping, Sequence
 from keepstep.core.events import StepRejected
 from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.progress import advance_published
-from keepstep.core.job.protection.self_checks import why_unrecoverable
-from keepstep.core.job.restarts_in_place import kill_to_restart
 from keepstep.core.job.retries.exceptions import charge_retry, why_retries_are_used_up
-from keepstep.core.job.scheduling.migration import force_switch, retire_donors
+from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
+from keepstep.core.job.scheduling.migration import force_switch
 from keepstep.core.state.attempts import NanReports
-from keepstep.core.state.incident import NAN, SCRIPT_ERROR, WITHOUT_LOSS
+from keepstep.core.state.incident import NAN, REHEARSAL, SCRIPT_ERROR, WITHOUT_LOSS
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.text import numbers
@@ -78,10 +75,10 @@ def step_rejected(state: JobState, event: StepRejected, now_s: float) -> None:
 
 
 def _decide(state: JobState, event: StepRejected, now_s: float) -> None:
-    workers = state.generations[-1].ranks
-    reason = f"step {event.step} has NaN gradients{_describe_ranks(state.nan_reports.by_rank)}"
+    reports = state.nan_reports.by_rank
+    reason = f"step {event.step} has NaN gradients{_describe_ranks(reports)}"
     incident = state.incident or state.open_incident(NAN, reason, now_s, state.nan_reports.first_s, None)
-    if incident.cause in WITHOUT_LOSS:
+    if incident.cause in (*WITHOUT_LOSS, REHEARSAL):
         incident.cause = NAN
         incident.reason = reason
     earlier = incident.evidence.get(NAN, {})
@@ -92,37 +89,17 @@ def _decide(state: JobState, event: StepRejected, now_s: float) -> None:
         state.persist("incident_phase", incident.body())
         give_up(state, EXIT_NAN, f"{reason}, and the NaN recurred in a retry", now_s, by="script")
         return
-    why = _why_not_repeatable(state, event) or (None if is_retried else why_retries_are_used_up(state, now_s))
+    why = why_not_repeatable(state, reports) or (
+        None if is_retried else why_retries_are_used_up(state, now_s)
+    )
     if why:
         give_up(state, EXIT_NAN, f"{reason}, and cannot be repeated: {why}", now_s)
         return
     if not is_retried:
         charge_retry(state, now_s)
     incident.evidence[NAN] = {"step": event.step, "generation": event.generation, "reason": reason}
-    incident.steps_recomputed = max(incident.steps_recomputed, 1)
-    state.persist("incident_phase", incident.body())
     state.log(f"{reason}: it is not committed, and all ranks repeat it once", "warning")
-    retire_donors(state)  # or they would get their ranks back
-    for number in workers:
-        kill_to_restart(state, state.members.workers[number], f"repeats step {event.step}", now_s)
-
-
-def _why_not_repeatable(state: JobState, event: StepRejected) -> str | None:
-    if why := why_unrecoverable(state, state.generations[-1].ranks) or state.verification.why_unrestorable():
-        return f"protection is off ({why})"
-    if not (event.is_agreed and state.progress.setup_over):
-        return "the job is not protected at this step"
-    reports = state.nan_reports.by_rank
-    shards = state.protection.shards
-    mirrored = state.mirrors.assigned()
-    # An agent admits one stash for all replicas. A mirrored rank may have tensors that its replicas lack.
-    stashed = {shards[rank] for rank in shards if reports[rank].is_stored and rank not in mirrored}
-    missing = [
-        rank
-        for rank, report in reports.items()
-        if not report.is_stored and (rank in mirrored or shards.get(rank) not in stashed)
-    ]
-    return f"no agent holds the tensors of {_name_ranks(missing)} for a restart" if missing else None
+    repeat_step(state, event.step, now_s)
 
 
 def _describe_ranks(reports: Mapping[int, StepRejected]) -> str:

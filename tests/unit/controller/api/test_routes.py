@@ -25,6 +25,7 @@ BODIES = {
     "/api/moves": {"rank": 0, "to": "n", "reason": "r", "by": "b"},
     "/api/drains": {"node": "n", "reason": "r", "by": "b"},
     "/api/undrains": {"node": "n"},
+    "/api/rehearsals": {"by": "b"},
     "/api/node-requests": {"node_requests": []},
     "/api/fill": {"command": ["true"], "directory": "/", "priority": 0, "by": "b"},
     "/api/fill/remove": {"fill": 1},

@@ -33,6 +33,8 @@ OWNERS = {
     "failed_generations": ("retries/escalation",),
     "exception_retries": ("retries/exceptions",),
     "nan_reports": ("retries/nan",),
+    "rehearsal": ("retries/rehearsal",),
+    "canceled_rehearsal_steps": ("retries/rehearsal",),
     "stalls": ("suspicions/stalls",),
     "suspicions": ("suspicions",),
     "outage": ("retries/storage",),
