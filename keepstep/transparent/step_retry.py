@@ -157,7 +157,7 @@ class StepRetry:
             return is_healthy and report.is_rehearsal and self._canceled_step >= report.step
 
         def is_over() -> bool:
-            # Ranks that heard of a cancellation before a failure may have completed the step in their mirrors.
+            # If a recovery plan applies the update, the recovery waits for this thread.
             may_continue = self._is_settled() or machine.phase is WorkerPhase.ROLLING_FORWARD
             return (
                 session.released or is_canceled() or (machine.generation is not generation and may_continue)

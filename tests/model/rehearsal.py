@@ -37,7 +37,6 @@ class RehearsalRules(NanRules):
 
     check_stashes: bool = True  # cancel unless the agents hold all tensors
     cancel_is_final: bool = True  # reports that are sent again do not revive it
-    roll_while_waiting: bool = True  # a rank that has missed the cancellation may have to apply the update
 
 
 class RehearsalState(NanState):
@@ -95,9 +94,7 @@ class RehearsalModel(NanModel):
         is_waiting = (0, x) in state.reports
         if is_waiting and state.is_canceled and number_of(worker) == 0:
             yield f"w{x} learns of the cancellation", partial(self.release, x=x)
-        must_roll = worker.machine.phase is P.ROLLING_FORWARD
-        if self.mirror_rules.roll_while_waiting or not (is_waiting and must_roll):
-            yield from super()._training_thread(state, x, worker)
+        yield from super()._training_thread(state, x, worker)
 
     def release(self, state: RehearsalState, x: int) -> None:
         state.released |= {x}
@@ -146,6 +143,8 @@ class RehearsalModel(NanModel):
     def kill(self, state: RehearsalState, workers: tuple[int, ...]) -> None:
         if self.mirror_rules.check_stashes and not self.offers(state, 0):
             self.cancel(state)
+        elif state.committed == self.world.steps:
+            state.bad = "the ranks are killed with an outdated stash"
         else:
             super().kill(state, workers)
 
@@ -157,9 +156,10 @@ QUICK = {
     "rehearsal: replicas, failed stashes": replace(REPLICAS, failed_stashes=2),
     "rehearsal: replicas, migration": replace(REPLICAS, steps=2, plan=1),
     "rehearsal: replicas, a crash of the controller": replace(REPLICAS, partial_kills=1),
-    "rehearsal: one shard, a cancellation and a crash": replace(SHARDS, cancels=1, crash=1),
+    "rehearsal: one shard, a cancellation": replace(SHARDS, cancels=1, shares_tensors=True),
 }
 FULL = {
+    "rehearsal: one shard, a cancellation and a crash": replace(SHARDS, cancels=1, crash=1),
     "rehearsal: replicas, a cancellation and a spurious failure": replace(REPLICAS, cancels=1, flaky=1),
     "rehearsal: one shard, a crash, two steps": replace(SHARDS, steps=2, cancels=1, crash=1),
 }
@@ -169,10 +169,7 @@ MUTANTS = {
         replace(REPLICAS, failed_stashes=2), "is lost although", {"check_stashes": False}
     ),
     "rehearsal: cancel for good": Mutant(
-        replace(REPLICAS, cancels=1), "published", {"cancel_is_final": False}
-    ),
-    "rehearsal: roll while waiting": Mutant(
-        replace(SHARDS, cancels=1, crash=1), "deadlock", {"roll_while_waiting": False}
+        replace(REPLICAS, cancels=1), "outdated stash", {"cancel_is_final": False}
     ),
 }
 SUITE = Suite(RehearsalModel, QUICK, FULL, MUTANTS)

@@ -1,7 +1,10 @@
 """`keepstep rehearse` restarts all ranks of a healthy job, and compares the step that they repeat."""
 
 import json
+import os
+import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -10,18 +13,32 @@ from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE
 from keepstep.ledger.rundir import RunDirectory
 from tests.support.job import KEEPSTEP
 from tests.support.waiting import wait_until
-from tests.transparent.harness import Call, JobDescription, assert_continues, run_protected, shared_baseline
+from tests.transparent.harness import (
+    Call,
+    JobDescription,
+    Kill,
+    assert_continues,
+    run_protected,
+    shared_baseline,
+)
+from tests.transparent.harness.job import SCRIPTS
 
 pytestmark = pytest.mark.timeout(900)
 LAYOUTS = pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 TIMEOUT_S = 400
+FAILING_STASH = """
+import os
+if os.environ["RANK"] == "1":
+    from keepstep.transparent.step_retry import StepRetry
+    StepRetry._keep_state = lambda *_: bytearray(1 << 62)
+"""
 
 
 def job_of(*arguments, **more):
     return JobDescription("rehearsed.py", arguments, **{"spares": 0, "timeout_s": TIMEOUT_S, **more})
 
 
-def rehearsed(folder, job, *exit_codes, is_exact=True):
+def rehearsed(folder, job, *exit_codes, is_exact=True, meanwhile=lambda run_dir: None, then=()):
     """Run the job with one rehearsal for each expected exit code. Returns its outcome and the last command's JSON."""
     results = []
 
@@ -29,11 +46,13 @@ def rehearsed(folder, job, *exit_codes, is_exact=True):
         for _ in exit_codes:
             wait_until(lambda: status_of(RunDirectory(run_dir))["can_rehearse"], 60, "protection", poll_s=0.5)
             words = [*KEEPSTEP, "rehearse", "--json", "--run", str(run_dir)]
-            results.append(
-                subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-            )
+            with ThreadPoolExecutor(1) as threads:
+                disturbance = threads.submit(meanwhile, run_dir)
+                done = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+            disturbance.result()
+            results.append(done)
 
-    outcome = run_protected(folder / "protected", job, [Call(4, rehearse, pace_s=0.7)])
+    outcome = run_protected(folder / "protected", job, [Call(4, rehearse, pace_s=0.7), *then])
     report = "".join(done.stderr for done in results) + outcome.describe()
     assert tuple(done.returncode for done in results) == exit_codes and outcome.exit_code == 0, report
     assert "NaN" not in outcome.console and "protection off" not in outcome.console, report
@@ -80,11 +99,28 @@ def test_hidden_state_makes_the_rehearsal_inexact(tmp_path):
     assert "rehearsal 1 differed" in status_of(RunDirectory(outcome.run_dir))["verification"]["reason"]
 
 
+def kill_successor(run_dir):
+    def restoring_pids():
+        workers = status_of(RunDirectory(run_dir))["workers"]
+        return [row["pid"] for row in workers if (row["rank"], row.get("activity")) == (1, "restoring")]
+
+    [pid] = wait_until(restoring_pids, TIMEOUT_S, "the restart", poll_s=0.1)
+    os.kill(pid, signal.SIGKILL)
+
+
 @LAYOUTS
 def test_kill_during_a_rehearsal_is_a_failure_that_costs_no_step(tmp_path, layout):
-    job = job_of(layout, environment={"KEEPSTEP_FAULTS": json.dumps(["rank=1,step=4,at=transfer_target"])})
-    _, result = rehearsed(tmp_path, job, EXIT_INCONCLUSIVE)
+    _, result = rehearsed(tmp_path, job_of(layout), EXIT_INCONCLUSIVE, meanwhile=kill_successor)
     assert (result["incident"]["cause"], result["incident"]["rank"]) == ("death", 1)
+
+
+def test_mirrors_continue_after_a_rank_has_canceled(tmp_path):
+    script = tmp_path / "failing_stash.py"
+    script.write_text(FAILING_STASH + (SCRIPTS / "rehearsed.py").read_text())
+    job = JobDescription(script, ["fsdp"], spares=0, timeout_s=TIMEOUT_S)
+    outcome, result = rehearsed(tmp_path, job, EXIT_INCONCLUSIVE, then=[Kill(30, ranks=(0,))])
+    assert "rank 1: its tensors cannot be stashed (MemoryError" in result["rehearsal"]["detail"]
+    assert [incident["cause"] for incident in outcome.incidents] == ["death"]
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

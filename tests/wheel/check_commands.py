@@ -49,7 +49,18 @@ STANDALONE = (
     "doctor --slots 1",
 )
 # The tests of this folder start these themselves.
-IN_OWN_TESTS = ("run", "controller", "agent", "monitor", "dashboard", "report", "simulate", "prove", "demo")
+IN_OWN_TESTS = (
+    "run",
+    "controller",
+    "agent",
+    "monitor",
+    "dashboard",
+    "report",
+    "simulate",
+    "prove",
+    "demo",
+    "rehearse",
+)
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -97,6 +108,7 @@ def job(installed: Installation) -> None:
                 assert b"keepstep_" in fetch(
                     f"http://{address}/metrics", (installed.folder / "job.token").read_text()
                 )
+            installed.run("keepstep rehearse --run job", exit_code=2)  # the job is model-aware
             for line in DURING_THE_JOB:
                 options, separator, rest = line.partition(" -- ")
                 installed.run(f"keepstep {options} --run job{separator}{rest}")

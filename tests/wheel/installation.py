@@ -90,10 +90,10 @@ class Installation:
                 if process.poll() is None:
                     kill_tree(process.pid)
 
-    def run(self, line: str) -> str:
+    def run(self, line: str, exit_code: int = 0) -> str:
         with self.start(line, stdout=subprocess.PIPE) as process:
             output, _ = process.communicate(timeout=TIMEOUT_S)
-        assert process.returncode == 0, f"{line}\n{output}"
+        assert process.returncode == exit_code, f"{line}\n{output}"
         return output
 
     def losses(self, *run_dirs: str) -> dict[tuple[str, int], float]:

@@ -16,7 +16,6 @@ from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
 from keepstep.core.state.incident import REHEARSAL
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.state.rehearsal import Rehearsal, RehearsalStage
 from keepstep.core.text import name_ranks
 
@@ -28,7 +27,7 @@ def why_reject_rehearsal(state: JobState) -> str | None:
         return f"rehearsal {latest.number} is still under way"
     if latest is not None and latest.stage is RehearsalStage.DIFFERED:
         return f"rehearsal {latest.number} has changed the training, and so would another"
-    if state.config.expects_init or state.members.launch.mode == MODEL_AWARE:
+    if state.generations and not state.transparent:
         return "a rehearsal needs transparent mode, but the script calls keepstep.init()"
     return _why_busy(state) or _why_unsafe(state)
 
@@ -186,6 +185,7 @@ def _advance_barrier(state: JobState, rehearsal: Rehearsal, now_s: float) -> Non
     reason = f"rehearsal {rehearsal.number}, requested by {rehearsal.by or 'a user'}, repeats step {step}"
     incident = state.open_incident(REHEARSAL, reason, now_s, rehearsal.paused_s, None)
     incident.evidence[REHEARSAL] = {"generation": generation.number, "step": step}
+    incident.reached_step = step
     rehearsal.incident = incident.number
     state.set_rehearsal_stage(RehearsalStage.RESTARTING, f"all ranks restart in place and repeat step {step}")
     repeat_step(state, step, now_s)
