@@ -56,6 +56,7 @@ class StepComparison:
     loss_difference: float | None = None
     gradient_difference: float | None = None
     is_truncated: bool = False
+    has_new_samples: bool = False  # from an inference engine
 
 
 def compare_attempts(first: StepValues, repeated: StepValues) -> StepComparison | None:
@@ -110,6 +111,9 @@ def differs_clearly(result: StepComparison) -> bool:
 
 def summarize_comparisons(by_rank: Mapping[int, StepComparison], *, trusts_first: bool) -> dict[str, Any]:
     """Return an incident's `comparison`. Without `trusts_first`, the fault itself may have changed the first attempt."""
+    # One rank may sample for all, so none of them has repeated the same computation.
+    if has_new_samples := any(result.has_new_samples for result in by_rank.values()):
+        by_rank = {}
     results = by_rank.values()
     batches = [result.batches_differ for result in results if result.batches_differ is not None]
     losses = [result.loss_difference for result in results if result.loss_difference is not None]
@@ -133,12 +137,15 @@ def summarize_comparisons(by_rank: Mapping[int, StepComparison], *, trusts_first
         "loss_difference": max(losses, default=None),
         "gradient_ranks": len(gradients),
         "gradient_difference": max(gradients, default=None),
+        "new_samples": has_new_samples,
         "truncated": any(result.is_truncated for result in results),
     }
 
 
 def describe_comparison(summary: Mapping[str, Any]) -> str:
     """Describe an incident's `comparison`, as in "2 ranks: batches equal on 2, losses equal on 1"."""
+    if summary.get("new_samples"):
+        return "0 ranks: an inference engine has drawn new samples"
     if not summary["ranks"]:
         return "0 ranks: none has batches or losses of both attempts"
     parts = []

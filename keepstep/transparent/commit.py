@@ -31,6 +31,7 @@ from keepstep.transparent.changes.report import RateReport
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.device_wait import CaptureAbandoned, DeviceWait
 from keepstep.transparent.drill.source import DrillSource
+from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
@@ -172,6 +173,8 @@ class CommitCoordinator:
         self._committed_ns = 0
         self._rate_report: RateReport | None = None  # after a resume with changes
         backward_loss.recorder.is_recording = True
+        # A loss leaves the GPU while the training thread is in `backward()`, where the rank may die.
+        self._collectives.watcher.on_poll = step_values.recorder.publish
         drills.begin_segment()
         faults.at("setup")
         faults.begin_block()
@@ -431,9 +434,9 @@ class CommitCoordinator:
             self._retry.start(point.optimizer)
             with contextlib.suppress(CaptureAbandoned):
                 record = self._timed_capture(point, device_wait)
-        # An inference engine draws other samples in each attempt.
-        if device_wait.finish() and not self._collectives.issuer.log.follows_samples:
-            step_values.recorder.end_segment(point.optimizer)
+        if device_wait.finish():
+            has_samples = self._collectives.issuer.log.follows_samples or takeovers.is_unrepeatable()
+            step_values.recorder.end_segment(point.optimizer, has_samples=has_samples)
         self._faults.at("before_commit")
         if device_wait.finish() and self._pass_barrier(point, record):
             with overhead.SNAPSHOT:

@@ -62,6 +62,7 @@ class _Attempt:
 
     lineage: str
     values: StepValues
+    is_repeated: bool
     first: StepValues | None = None  # the predecessor's
     on_gpu: list[int] = field(default_factory=list)  # the indices of the losses that arrive in slots
     is_recording: bool = True
@@ -97,7 +98,9 @@ class StepRecorder:
             self._trainer = (os.getpid(), threading.get_ident())
             self._slot_bytes[:] = _EMPTY_SLOTS
             values = StepValues(loss_scale=max(self._recent_loss, self._min_loss_scale))
-            attempt = self._attempt = _Attempt(lineage=session.machine.lineage.digest, values=values)
+            attempt = self._attempt = _Attempt(
+                lineage=session.machine.lineage.digest, values=values, is_repeated=is_repeated
+            )
             assert session.rank is not None
             if is_repeated and (
                 data := session.link.fetch(
@@ -170,8 +173,11 @@ class StepRecorder:
             self.publish()
             attempt.is_sealed = True
 
-    def end_segment(self, optimizer: Optimizer) -> None:
-        """Publish or compare the complete segment. Call at its commit point, once the GPU is idle."""
+    def end_segment(self, optimizer: Optimizer, *, has_samples: bool = False) -> None:
+        """Publish or compare the complete segment. Call at its commit point, once the GPU is idle.
+
+        With `has_samples`, it has sampled from an inference engine, which no other attempt would repeat.
+        """
         if (attempt := self._recording()) is None:
             return
         attempt.is_recording = False
@@ -179,7 +185,9 @@ class StepRecorder:
         with self._tolerating_errors():
             values = self._arrived(attempt)
             self._follow_loss_scale([loss for _, loss in values.losses if math.isfinite(loss)])
-            if attempt.first is not None:
+            if attempt.is_repeated and has_samples:
+                self._comparison = StepComparison(has_new_samples=True)
+            elif attempt.first is not None:
                 if attempt.first.gradients:
                     values.gradients = _gradient_sums(optimizer)
                 self._comparison = compare_attempts(attempt.first, values)

@@ -52,7 +52,9 @@ def test_native_state_in_the_rollouts_of_one_rank_fails_a_drill(tmp_path):
     outcome = run_until(tmp_path, "native", lambda run_dir: verification(run_dir)["drill"] == "failed")
 
     (incident,) = outcome.incidents
-    assert not incident["bit_exact"] and "restored rank 1 exactly" in incident["unverified"]
+    assert not incident["bit_exact"]
+    # A kill in a step with a rollout closes the incident as inexact.
+    assert "restored rank 1 exactly" in outcome.ledger("incident")[0]["unverified"]
 
 
 def test_native_state_that_short_rollouts_reach_through_ctypes_fails_a_drill(tmp_path):

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 from keepstep.client.job import status_of
+from keepstep.core.repeated_step import LOSS_LIMIT
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import Call, JobDescription, Kill, check, run_protected
@@ -61,8 +62,12 @@ def test_native_state_fails_the_drill_and_training_continues(tmp_path):
     assert results(outcome) == [(0, "steps_differ"), (1, "steps_differ")]
     (incident,) = outcome.incidents
     assert not incident["bit_exact"] and not incident["steps_lost"]
-    assert "restored rank 0 exactly" in incident["unverified"]
-    assert re.search("it computed other inputs for .* differs from the rank in loss", incident["unverified"])
+    # The step of the kill decides how far the two random factors are apart.
+    assert incident["comparison"]["loss_ranks"] == 1
+    assert ("inexact_reason" in incident) == (incident["comparison"]["loss_difference"] > LOSS_LIMIT)
+    reason = outcome.ledger("incident")[0]["unverified"]
+    assert "restored rank 0 exactly" in reason
+    assert re.search("it computed other inputs for .* differs from the rank in loss", reason)
 
 
 def test_a_variable_that_differs_after_the_restore_is_named(tmp_path):

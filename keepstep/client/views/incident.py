@@ -389,6 +389,8 @@ def _suggested_action(incident: Mapping[str, Any]) -> str:
         return 'fix the cause under "because", then restart the job'
     if incident.get("cause") == "rehearsal" and incident.get("resolution") == "rebuilt":
         return 'docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else "none"
+    if incident.get("comparison", {}).get("result") == "different":
+        return 'look for state that no snapshot holds; docs/guides/verification.md, "Repeated steps"'
     words = _ACTIONS.get(str(incident.get("resolution")), "")
     return f'{words}; docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else words
 

@@ -313,7 +313,7 @@ class Incident:
 
     def record_comparison(self, rank: int, result: StepComparison) -> None:
         """Record how a rank's repeated step compares. A later recovery of the rank does not undo a difference."""
-        if rank not in self.compared_ranks or differs_clearly(result):
+        if rank not in self.compared_ranks or result.has_new_samples or differs_clearly(result):
             self.compared_ranks[rank] = result
 
     def judge_comparisons(self) -> None:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from keepstep.core.events import ScriptFailed
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
-from keepstep.transparent import step_values
 from keepstep.transparent.collectives.connections.alignment import (
     AlignmentCheck,
     declare_misaligned,
@@ -43,6 +42,7 @@ class WaitWatcher:
 
     Attributes:
         misaligned: The ranks reach different numbers of commit points, so barriers must not be used again.
+        on_poll: Called by the thread every `WATCH_INTERVAL_S`. It must not raise.
     """
 
     def __init__(self, session: Session, issuer: Issuer) -> None:
@@ -52,6 +52,7 @@ class WaitWatcher:
         self.alignment = AlignmentCheck(issuer.log, issuer.table)
         self.clock = TimeoutClock(issuer.log, issuer.direct, issuer.table, session.segment)
         self.misaligned = False
+        self.on_poll: Callable[[], None] = lambda: None
         self._ended = threading.Event()  # no more commit points follow
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="keepstep-waits", daemon=True)
@@ -108,7 +109,7 @@ class WaitWatcher:
         errors = StoreErrorGuard(session, "ranks with different numbers of steps are not detected")
         while not self._closed.wait(WATCH_INTERVAL_S):
             tolerate_graph_capture()
-            step_values.recorder.publish()  # a loss leaves the GPU while the training thread is in backward()
+            self.on_poll()
             if session.released and session.groups.aborted:
                 if self._issuer.direct.any_running:
                     session.terminate(

@@ -12,12 +12,13 @@ if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Takeover:
     """A change of the worker that holds this rank, after `step` committed steps."""
 
     session: Session
     step: int
+    is_unrepeatable: bool = False
 
 
 _latest: Takeover | None = None
@@ -39,4 +40,10 @@ def report_unrepeatable(reason: str) -> None:
     if _latest is not None and _latest.step == _latest.session.machine.step_count:
         from keepstep.worker.session.recovery.recovery_steps import report_assumed  # imports torch
 
+        _latest.is_unrepeatable = True
         report_assumed(_latest.session, (), reason)
+
+
+def is_unrepeatable() -> bool:
+    """Return whether the step segment of the latest takeover has called `report_unrepeatable`."""
+    return _latest is not None and _latest.is_unrepeatable

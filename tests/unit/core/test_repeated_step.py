@@ -98,6 +98,11 @@ def indexed(*results, resolution="rebuilt", cause="death", **fields):
     return index.get(1)
 
 
+def test_new_samples_of_one_rank_explain_the_differences_of_all():
+    incident = indexed(DIFFERENT, compared_ranks={1: StepComparison(has_new_samples=True)})
+    assert not resumed_inexactly(incident) and "0 ranks: an inference engine" in format_incident(incident)
+
+
 def test_agreement_does_not_verify():
     incident = indexed(EQUAL)
     assert not incident["bit_exact"] and incident["unverified"] == "no drill"

@@ -109,6 +109,14 @@ def test_noise_of_a_loss_near_zero_is_no_difference(session, earlier):
     assert not differs_clearly(attempt(session, 3e-3))
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_new_samples_are_reported_even_without_the_first_attempt(session, is_repeated):
+    recorder = StepRecorder()
+    recorder.begin_segment(session, is_repeated=is_repeated)
+    recorder.end_segment(None, has_samples=True)
+    assert recorder.take_comparison() == (StepComparison(has_new_samples=True) if is_repeated else None)
+
+
 def test_failed_lookup_only_logs(session):
     session.link.fetch = mock.Mock(side_effect=ProtectionError("no reply"))
     assert attempt(session, 1.0) is None
