@@ -14,8 +14,8 @@ from keepstep.core.state.lifecycle import JobPhase
 
 NOTICE_AFTER_S = 300.0
 _ADVICE = (
-    "Protection begins with such steps. If the script updates its weights in another way, as Keras and "
-    "fastai do by default, use an optimizer of torch.optim"
+    "Protection begins with such steps, so a long setup or first step needs no action. If the script updates "
+    "its weights in another way, as Keras and fastai do by default, use an optimizer of torch.optim"
 )
 
 

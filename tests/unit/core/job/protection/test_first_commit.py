@@ -66,6 +66,7 @@ def test_job_without_a_commit_point_is_reported_once(run, span):
 def test_slow_start_is_protected_once_it_commits_even_if_protection_is_required(run):
     job = in_setup(require_protection=True)
     run(job)
+    assert "a long setup or first step needs no action" in job.log_text()
     job.send(Progressed(worker=0, generation=0, step=1, published=0))
     assert protection(job)["on"] and "protection begins" in job.log_text()
     count_passes(job)  # agents resend it after a reconnect
