@@ -24,7 +24,14 @@ import torch
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.cells import SCALARS
-from keepstep.transparent.loaders.positions import END, NEW_ITERATION, SavedPosition, StoredLog, entry_of
+from keepstep.transparent.loaders.positions import (
+    END,
+    NEW_ITERATION,
+    UNSEEN,
+    SavedPosition,
+    StoredLog,
+    entry_of,
+)
 from keepstep.transparent.loaders.prefetcher import (
     METHODS,
     Prefetcher,
@@ -69,7 +76,8 @@ def install() -> None:
 
 
 def _on_first_optimizer(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
-    watch_loader_classes()
+    with contextlib.suppress(Exception):  # an unusual class must not stop the training
+        watch_loader_classes()
     return original(*args, **kwargs)
 
 
@@ -187,8 +195,11 @@ def _find_on_stack() -> Prefetcher | None:
     if not calls:
         return None
     loader, code = calls[0]
+    is_new = id(loader) not in _prefetchers
     prefetcher = _track(loader)
-    if prefetcher.log.positions:  # a method such as `reset` has started it again
+    if is_new and code.co_name in ("__iter__", "__next__"):
+        prefetcher.log.add(NEW_ITERATION if code.co_name == "__iter__" else UNSEEN)
+    elif prefetcher.log.positions:  # a method such as `reset` has started it again
         prefetcher.log.clear()
     prefetcher.is_starting = True
     if code.co_flags & inspect.CO_GENERATOR:
@@ -431,7 +442,7 @@ class _Loaders(threads.LoaderThreads):
     def take_over(self, idents: Collection[int]) -> bool:
         return any(_take_over(found) for found in _all() if not _idents(found).isdisjoint(idents))
 
-    def follow(self, image: Image, *, is_restoring: bool) -> None:
+    def follow(self, image: Image) -> None:
         table = image.table
         ruled = {
             node.name
@@ -441,11 +452,12 @@ class _Loaders(threads.LoaderThreads):
         for name in ruled:
             register_rule(name, _RULE)
         copied = {node.name for node in table.values() if node.kind == "box"} - ruled
-        _copied_classes.update(copied & _ruled_classes)
+        _copied_classes.update(copied)
         _ruled_classes.difference_update(copied)
         _ruled_classes.update(ruled)
-        if is_restoring:
-            _copied_classes.clear()
+
+    def end_restore(self) -> None:
+        _copied_classes.clear()
 
 
 def _idents(prefetcher: Prefetcher) -> set[int]:

@@ -20,6 +20,7 @@ from keepstep.worker.process.devices import has_current_context
 
 MAX_POSITION_BYTES = 128 << 20
 MAX_POSITIONS = 3
+MAX_EARLY_ENTRIES = 8192  # before the first position
 MAX_FAILED_SAVES = 3  # in a row. One may only have raced with the loader's thread.
 SAVE_TIMEOUT_S = 10.0
 LARGE_POSITION_BYTES = 256 << 10
@@ -29,6 +30,7 @@ _PIECE_BYTES = 2 << 20  # a first snapshot would hold only the digest of a much 
 # An entry is the checksum of a batch, or one of these.
 END = -1  # `next` has raised StopIteration
 NEW_ITERATION = -2
+UNSEEN = -3  # the batch during which the loader was found
 
 
 class SavedPosition(NamedTuple):
@@ -54,7 +56,7 @@ class PositionLog:
     """What it takes to bring another process's loader to where this one is.
 
     Attributes:
-        count: The number of all entries so far. Only those after the oldest position are kept.
+        count: The number of all entries so far. Those before a position are dropped with the one before it.
         has_jumped: The loader was changed otherwise than by taking a batch, so earlier positions may not lead here.
         steps: The commit points since the last save.
         failure: Why the last save has failed, or None.
@@ -76,12 +78,18 @@ class PositionLog:
         return StoredLog(tuple(self.positions), self._entries.tobytes())
 
     def add(self, entry: int) -> None:
+        if not self.positions and len(self._entries) >= MAX_EARLY_ENTRIES:
+            del self._entries[:]
         self.count += 1
-        if self.positions:
-            self._entries.append(entry)
+        self._entries.append(entry)
+
+    def entries_since(self, count: int) -> Sequence[int] | None:
+        """Return the entries after the first `count`, or None if the log does not reach there."""
+        start = count - (self.count - len(self._entries))
+        return self._entries[start:] if 0 <= start <= len(self._entries) else None
 
     def entries_after(self, position: SavedPosition) -> Sequence[int]:
-        return self._entries[position.count_before - self.positions[0].count_before :]
+        return self.entries_since(position.count_before) or ()
 
     def batches_after(self, position: SavedPosition) -> list[int]:
         return [entry for entry in self.entries_after(position) if entry >= 0]
@@ -190,7 +198,8 @@ def _read_through(iterator: Iterator[Any], expected: list[int]) -> bool:
             entry = entry_of(next(iterator))
         except StopIteration:
             entry = END
-        offsets = [offset for offset in offsets if expected[offset + taken : offset + taken + 1] == [entry]]
+        offsets = [offset for offset in offsets if offset + taken < len(expected)]
+        offsets = [offset for offset in offsets if expected[offset + taken] in (entry, UNSEEN)]
         if offsets and offsets[0] + taken + 1 == len(expected):
             return True
         if not offsets and entry == END:  # another `next` might wait for a thread that has ended

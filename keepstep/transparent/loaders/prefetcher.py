@@ -17,9 +17,7 @@ from keepstep.transparent.snapshot.interpreter.thread_effects import class_attri
 from keepstep.transparent.snapshot.modules import namespace_of, per_class
 
 CONVINCING_BATCHES = 4  # fewer may have equal checksums by chance
-FIRST_BATCHES = (
-    8  # up to here, the warm-up's loader reads on: a saved state may still lie ahead of the script
-)
+FIRST_BATCHES = 8  # until then, the first position may lie ahead of the script
 
 
 class PositionMethods(NamedTuple):
@@ -193,9 +191,9 @@ class Prefetcher:
         """Try the positions until the batches after one repeat. Return why the result may differ, or None."""
         # A flag such as `stopped` could keep the loader from repeating its batches.
         settings = {name: value for name, value in state["settings"].items() if type(value) is not bool}
-        if self._stands_at_start_of(log, state):
-            self._assign(settings)
-            if repeat_entries(log.entries_after(log.positions[0]), self._present_iterator(), self._iterate):
+        self._assign(settings)
+        with contextlib.suppress(Exception):
+            if self._reads_on(log, state):
                 return None
         checkable = [saved for saved in reversed(log.positions) if saved.is_given or log.batches_after(saved)]
         checkable.sort(key=lambda saved: len(log.batches_after(saved)) < CONVINCING_BATCHES)
@@ -213,16 +211,21 @@ class Prefetcher:
             "depends on timing, an unseeded generator or changed files"
         )
 
-    def _stands_at_start_of(self, log: PositionLog, state: dict[str, Any]) -> bool:
-        """Return whether the warm-up has brought the loader to the log's oldest position, and that is recent."""
+    def _reads_on(self, log: PositionLog, state: dict[str, Any]) -> bool:
+        """While the first position has few batches after it, continue from the warm-up. Return whether that fits."""
         oldest = log.positions[0]
-        if state["is successor"] or oldest.is_given or oldest.count_before != self.log.count:
+        entries = log.entries_since(self.log.count)
+        is_early = len(log.batches_after(oldest)) <= FIRST_BATCHES
+        if entries is None or not is_early or oldest.is_given or state["is successor"]:
             return False
-        if batches := log.batches_after(oldest):
-            return len(batches) <= FIRST_BATCHES
+        if not repeat_entries(entries, self._present_iterator(), self._iterate):
+            return False
+        if any(entry >= 0 for entry in entries):
+            return True
         if self.last_checksum is not None:
             return bool(self.last_checksum == state["last checksum"])
-        return oldest in self.log.positions
+        self.log.save(getattr(self.loader(), self.methods.save))
+        return any(own.pieces == oldest.pieces for own in self.log.positions)
 
     def _repeat(
         self, log: PositionLog, position: SavedPosition, settings: dict[str, object], *, iterates_first: bool

@@ -419,7 +419,7 @@ class Heap:
     def adopt_roots_of(self, image: Image) -> None:
         """Adopt the library globals that `image` holds, as far as this process has imported their modules."""
         self.adopted.update((module, name) for module, name in adoptions(image) if module in sys.modules)
-        self._threads.loaders.follow(image, is_restoring=False)
+        self._threads.loaders.follow(image)
 
     def _adopt_shared(self, addresses: list[Set[int]]) -> bool:
         """Call `after_walk`, and return whether it has adopted anything."""
@@ -485,8 +485,7 @@ class Heap:
             raise RestoreError("the script is at another call of optimizer.step()")
         leftovers: list[str] = []
         if not self._isolated:
-            self._threads.loaders.follow(image, is_restoring=True)
-            self._threads.await_loaders()
+            self._threads.await_loaders(image)
             leftovers = self._threads.await_leftovers(image.header.omissions)
         self._import_roots(image)
         walker = self._walker
@@ -524,6 +523,7 @@ class Heap:
         walker.capture.bulk.unstored = image.header.unstored
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
+        self._threads.loaders.end_restore()
         # A rule that checks its own restore reports a failure as an omission of this walk.
         has_rule_failed = any(walker.node(key).kind == "rule" for key in walker.omissions)
         own_omissions = self._object_omissions if has_rule_failed else ()

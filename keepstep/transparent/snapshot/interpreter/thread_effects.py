@@ -109,6 +109,14 @@ def _lines_that_keep_errors(instructions: list[dis.Instruction]) -> set[int | No
     return lines
 
 
+def _passes_generators(code: CodeType, instructions: list[dis.Instruction]) -> bool:
+    """Return whether `code` has a keyword argument `generator` for each of its draws."""
+    constants = [code.co_consts[op.arg or 0] for op in instructions if op.opcode in dis.hasconst]
+    names = [op.argval for op in instructions if op.opname in ("LOAD_ATTR", "LOAD_METHOD")]
+    passed = sum(type(keywords) is tuple and "generator" in keywords for keywords in constants)
+    return passed >= sum(name.startswith(_TORCH_DRAWS) for name in names)
+
+
 @functools.lru_cache(maxsize=1024)
 def _actions_in(code: CodeType) -> dict[str, set[str]]:
     """Return what `code` does, by the last name of each receiver: `self.queues[0].put` is a "put" on "queues"."""
@@ -148,6 +156,8 @@ def _actions_in(code: CodeType) -> dict[str, set[str]]:
             actions[receiver].add(_IN_PLACE)
         elif op.opname.startswith("STORE_FAST") and previous.opname in _NEW_CONTAINERS:
             private.add(name)
+    if "torch" in actions and _passes_generators(code, instructions):
+        actions["torch"] = {action for action in actions["torch"] if not action.startswith(_TORCH_DRAWS)}
     for inner in code.co_consts:
         for receiver, found in _actions_in(inner).items() if type(inner) is CodeType else ():
             actions[receiver] |= found

@@ -150,8 +150,11 @@ class LoaderThreads:
         """Apply the rule to a loader that has one of these threads. Return whether there was one."""
         return False
 
-    def follow(self, image: Image, *, is_restoring: bool) -> None:
-        """Apply the rule to the same classes as the process that has captured `image`."""
+    def follow(self, image: Image) -> None:
+        """Apply the rule to the same classes as the process that has captured `image`, until `end_restore`."""
+
+    def end_restore(self) -> None:
+        """Let this process choose the classes again."""
 
 
 class HelperThreads:
@@ -214,12 +217,15 @@ class HelperThreads:
         busy = self._functions.keys() - self._sources.keys()
         return self.loaders.take_over({*busy, *self._survey.prefetching, *self._survey.changing})
 
-    def await_loaders(self) -> None:
-        """Let the warm-up's loaders fill their queues. Loading a state may not stop the threads that do so."""
+    def await_loaders(self, image: Image) -> None:
+        """Before a restore: let the warm-up's loaders fill their queues, since loading a state may stop no thread."""
+        idents = self.loaders.threads(ruled=True)
+        self.loaders.follow(image)
+        idents |= self.loaders.threads(ruled=True)
 
         def are_idle() -> bool:
             stacks = _other_stacks()
-            of_loaders = [stacks[ident] for ident in self.loaders.threads(ruled=True) & stacks.keys()]
+            of_loaders = [stacks[ident] for ident in idents & stacks.keys()]
             return all(
                 stack[-1].f_code is _CONDITION_WAIT or not relevant_frames(stack) for stack in of_loaders
             )

@@ -73,6 +73,35 @@ class Buffered(Counting):
         return self.state | {"buffer": random.Random(self.state["taken"]).randbytes(5 << 20)}
 
 
+class Lazy(Ahead):
+    def load_state_dict(self, state):
+        self.state = state
+        self.batches = None
+
+    def __next__(self):
+        self.batches = self.batches or start(self)
+        return super().__next__()
+
+
+def start(loader):
+    batches = queue.Queue(3)
+    first = loader.state["taken"]
+
+    def work():
+        for number in itertools.count(first):
+            batches.put(loader.make(number))
+
+    threading.Thread(target=work, daemon=True).start()
+    return batches
+
+
+class Unseen:
+    state_dict = load_state_dict = dict
+
+    def __iter__(self):
+        yield from iter(prefetch(range(99)).get, None)
+
+
 class Acting(Counting):
     def __init__(self, action):
         self.action = action

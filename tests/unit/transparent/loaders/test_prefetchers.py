@@ -34,6 +34,17 @@ for step in range(20):
         validation.load_state_dict({"taken": step})
     commit(batch)
 """
+LATE = "loader = Lazy()\nfor step in range(9): commit(step % 3 == 2 and [next(loader) for _ in range({})])"
+# The pool's tasks end before the commit points in only one of the processes.
+RACE = """
+loader = Pooled(3)
+for step in range(20):
+    batch = next(loader)
+    if commit.__self__.target {} "rank":
+        concurrent.futures.wait(loader.futures)
+    commit(batch)
+"""
+OWN_DRAW = "torch.rand(1, generator=torch.Generator().manual_seed(n))"
 ANEW = "for epoch in range(3):\n for _, batch in zip(range(9), Counting({})): commit(batch)"
 EXACT = {
     "live state": ("loader = Counting(Slotted)" + ZIPPED, [0, 70]),
@@ -45,6 +56,11 @@ EXACT = {
     "pool": ("loader = Pooled(3)" + STEPS, [40]),
     "pool that is idle between steps": ("loader = Pooled(0)" + STEPS, [40]),
     "script that loads a state": (VALIDATION, [3, 12]),
+    "copied only on the rank": (RACE.format("=="), [12]),
+    "copied only in the warm-up": (RACE.format("!="), [12]),
+    "started late": (LATE.format(12), [1, 3, 6]),
+    "started late for one batch": (LATE.format(1), [3, 6]),
+    "own generator": (f"loader = Lazy(lambda n: {OWN_DRAW})" + STEPS, [0, 20]),
     "large state": ("loader = Buffered()" + STEPS, [20]),
     "torchdata": (NODES + EPOCHS, [0, 20, 44, 45, 100]),
 }
@@ -55,10 +71,16 @@ INEXACT = {
     "may not continue exactly": (ANEW.format("(100 * epoch).__add__"), [20]),
 }
 UNVERIFIED = {
+    "<torch.random>": (f"loader = Lazy(lambda n: {OWN_DRAW} + torch.rand(1))" + STEPS, []),
     "cannot check its position": ("loader = Counting(lambda n: torch.ones(1, device='meta'))" + STEPS, []),
     "makes this prefetching loader anew": (ANEW.format(""), []),
 }
 UNPROTECTED = {
+    "load_state_dict()": ("loader = Unseen()" + ZIPPED, []),
+    "prefetches in a thread": (
+        "held = WithReader(); older = iter(held); newer = iter(held)\nfor n in range(76): commit(older and newer and n)",
+        [],
+    ),
     "ZeroDivisionError": ("loader = Acting(lambda: 1 / 0)" + STEPS, []),
     "has state_dict() and load_state_dict()": ("loader = Acting(torch.nn.Linear(1, 1))" + STEPS, []),
 }
