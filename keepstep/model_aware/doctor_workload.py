@@ -1,6 +1,7 @@
 """The training script of `keepstep doctor --gpu`: an MLP with dropout. Each rank writes its results as JSON files.
 
-With --layouts it is an unmodified script, which times its steps before and after --kill-step.
+With --layouts it is an unmodified script, which times its steps before and after --kill-step. The layout `graph`
+is HSDP with forward and backward in a CUDA graph.
 
 Otherwise it is a model-aware script with DDP. Without --steps it trains slowly until it is stopped, and a file `kill-RANK` or
 `hang-RANK` among the results triggers that fault. With --steps it runs that many of the same steps, and then times bare ones.
@@ -27,6 +28,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import keepstep
+from keepstep.transparent.recapture import GraphWrappers
 
 LAYERS = 4
 BYTES_PER_PARAMETER = 12  # float32 weight and two AdamW moments
@@ -40,6 +42,8 @@ DIRECT_ELEMENTS = 1 << 19  # 2 MiB, which is more than the collective log copies
 SMALL_ELEMENTS = 256
 COLLECTIVES_PER_STEP = 1000
 QUEUED_COLLECTIVES = 10
+EAGER_STEPS = 2
+GRAPH_WRAPPERS = GraphWrappers(countdown="eager_steps")
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> float:
@@ -132,6 +136,12 @@ class Training:
         samples = torch.randn(min(self._width, MAX_BATCH), self._width, device="cuda")
         return nn.functional.mse_loss(self.model(samples), samples.abs())
 
+    def backward(self) -> torch.Tensor:
+        """Run forward and backward, and return the loss."""
+        loss = self.loss()
+        loss.backward()
+        return loss.detach()
+
     def update(self) -> None:
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -169,6 +179,46 @@ class Training:
         torch.cuda.empty_cache()  # so that the checksum's memory does not count in the next measurement
 
 
+class GraphedTraining(Training):
+    """Replays forward and backward from a CUDA graph, which Keepstep steers as it does torchtitan's."""
+
+    graph = GRAPH_WRAPPERS.graph
+    output = GRAPH_WRAPPERS.attribute()
+
+    def __init__(self, state_mb: int) -> None:
+        super().__init__(state_mb, "hsdp")
+        self.eager_steps = EAGER_STEPS
+        self._stream = torch.cuda.Stream()
+
+    def backward(self) -> torch.Tensor:
+        loss: torch.Tensor = GRAPH_WRAPPERS.call(GraphedTraining._run, self)
+        return loss
+
+    def _run(self) -> object:
+        if self.eager_steps:
+            self.eager_steps -= 1
+            torch.cuda.synchronize()
+            with torch.cuda.stream(self._stream):
+                loss = super().backward()
+            torch.cuda.synchronize()
+            return loss
+        if self.graph is None:
+            self.graph = torch.cuda.CUDAGraph()
+            with torch.cuda.graph(self.graph, stream=self._stream, capture_error_mode="thread_local"):
+                self.output = super().backward()
+        self.graph.replay()
+        return self.output
+
+    def update(self) -> None:
+        self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none=False)  # the graph adds to these
+
+    def start_measuring(self) -> None:
+        if self.graph is None:
+            raise RuntimeError(f"no CUDA graph was captured within {WARM_UP_STEPS} steps")
+        super().start_measuring()
+
+
 def train_model_aware(results: Path, state_mb: int, steps: int | None) -> None:
     run = keepstep.init(backend="auto")
     training = Training(state_mb)
@@ -194,7 +244,7 @@ def train_unmodified(
     results: Path, layout: str, *, state_mb: int, kill_step: int, collectives_s: float
 ) -> None:
     """Time the steps before and after `kill_step`. Then add small collectives to the steps for `collectives_s`."""
-    training = Training(state_mb, layout)
+    training = GraphedTraining(state_mb) if layout == "graph" else Training(state_mb, layout)
     probes = training.probes()  # model-aware mode holds them too
     collectives = SmallCollectives()
     end_step = kill_step + WARM_UP_STEPS + TIMED_STEPS
@@ -210,13 +260,13 @@ def train_unmodified(
                 break
             until_s = min(until_s, time.monotonic() + collectives_s)
             collectives.run()
-        if step == kill_step and layout != "ddp":
+        if step == kill_step and layout in ("fsdp", "hsdp"):
             # After a direct collective all survivors restart in place, however small the model is.
             all_reduced(torch.ones(DIRECT_ELEMENTS, device="cuda")).sum().item()
-        loss = training.loss()
+        backward = training.backward if layout == "graph" else training.loss().backward
         if step == kill_step and dist.get_rank() == dist.get_world_size() - 1:
             time.sleep(FAULT_DELAY_S)  # the other GPUs then wait for this rank when it is killed
-        loss.backward()
+        backward()
         training.update()
     if collectives_s:
         write_result(results, "collectives", **vars(collectives))
@@ -229,7 +279,7 @@ def main() -> None:
     parser.add_argument("--state-mb", type=int, required=True)
     parser.add_argument("--kill-step", type=int, required=True)
     parser.add_argument("--steps", type=int)
-    parser.add_argument("--layouts", nargs="+", choices=("ddp", "fsdp", "hsdp"))
+    parser.add_argument("--layouts", nargs="+", choices=("ddp", "fsdp", "hsdp", "graph"))
     parser.add_argument("--collectives-s", type=float, default=0.0, help="for the layout fsdp")
     options = parser.parse_args()
     if options.layouts:

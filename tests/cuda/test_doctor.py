@@ -83,6 +83,7 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
     files = archived_files(Path(report["archive"]).parent)
     assert json.loads(files["hsdp.results/hsdp-after.1.json"])["shards"] == gpus // 2
     assert "rebuilt_from_mirrors" in files["fsdp.ledger.jsonl"]
+    assert "restarted_in_place" in files["graph.ledger.jsonl"]
     assert all(
         report["figures"][key] > 0
         for key in ("transfer_bytes_per_s", "step_s", "unprotected_step_s", "transparent_step_s")

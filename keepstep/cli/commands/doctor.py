@@ -35,7 +35,7 @@ def doctor(
     port: Annotated[list[int] | None, Option("--port", min=1, max=65_535, metavar="PORT", help="Port that must be free. Can be repeated. [default: 29400, which only warns]")] = None,
     log_dir: Annotated[Path, Option("--log-dir", metavar="DIR", help="Directory that will hold the run directories.")] = Path("keepstep-runs"),
     as_json: Annotated[bool, Option("--json", help="Print JSON.")] = False,
-    gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test recoveries of DDP, FSDP2 and HSDP on all visible GPUs, and write an archive for a report.")] = False,
+    gpu: Annotated[bool, Option("--gpu", help="Instead of the usual checks, test recoveries of DDP, FSDP2, HSDP and CUDA graphs on all visible GPUs, and write an archive for a report.")] = False,
     state_mb: Annotated[int | None, Option("--state-mb", min=1, max=100_000, metavar="MB", help=f"Model and optimizer state before sharding, for --gpu. [default: {GPU_STATE_MB}]")] = None,
     time_limit: Annotated[_Text, Option("--time-limit", metavar="DURATION", help=f"Longest time that --gpu may take. [default: {GPU_TIME_LIMIT}]")] = None,
 ) -> None:  # fmt: skip

@@ -1,4 +1,4 @@
-"""The jobs of the GPU test, in order: DDP, FSDP2 and HSDP under torchrun and with a kill, then model-aware mode."""
+"""The jobs of the GPU test, in order: DDP, FSDP2, HSDP and a CUDA graph, each with a kill, then model-aware mode."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ COLLECTIVES_S = 60
 PLAIN_COLLECTIVES_S = 3
 PROGRESS_S = 30.0
 ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
-SHARDED_JOBS = ("unprotected-sharded", "fsdp", "hsdp")
+SHARDED_JOBS = ("unprotected-sharded", "fsdp", "hsdp", "unprotected-graph", "graph")
 JOBS_WITH_SPARE = ("transparent", "faults")
 CHECKS = (
     *(
         f"{job} {check}"
-        for job in ("transparent", "fsdp", "hsdp")
+        for job in ("transparent", "fsdp", "hsdp", "graph")
         for check in ("step overhead", "extra memory", "kill", "after recovery")
     ),
     *("mirror", "small collectives", "restart in place", "one hardware queue"),
@@ -73,9 +73,11 @@ class GpuTest:
             self._plain_sharded,
             self._fsdp,
             self._hsdp,
+            self._graph,
             self._model_aware,
         ):
-            if part in (self._fsdp, self._hsdp) and not self._has_result("unprotected-sharded", "hsdp-after"):
+            is_sharded = part in (self._fsdp, self._hsdp, self._graph)
+            if is_sharded and not self._has_result("unprotected-sharded", "hsdp-after"):
                 continue
             try:
                 yield from part() or ()
@@ -160,10 +162,22 @@ class GpuTest:
         yield gpu_results.restart_in_place([*self._sharded_trials, trial])
         yield gpu_results.one_queue([*self._sharded_trials, trial])
 
+    def _graph(self) -> Iterator[Check]:
+        self._begin("unprotected graph run", "timing HSDP in a CUDA graph under torchrun")
+        with self._launch("unprotected-graph", "--layouts=graph", KEEPSTEP_DISABLE="1", **ONE_QUEUE) as job:
+            self._wait_for_exit(job)
+        # A survivor that is blocked behind its replay has to destroy that graph, or the abort would never end.
+        with self._launch_with_kill("graph", "graph", KEEPSTEP_REDUNDANCY="off", **ONE_QUEUE) as job:
+            yield from self._costs(job, "graph", "unprotected-graph")
+            trial = self._kill_trial(job, "graph", "unprotected-graph")
+            self._wait_for_exit(job)
+        yield from gpu_results.kill_checks(trial)
+
     def _launch_with_kill(
         self, name: str, layout: str, *arguments: str, **environment: str
     ) -> contextlib.AbstractContextManager[LaunchedJob]:
-        self._begin(f"{name} run", f"timing {layout.upper()} in transparent mode")
+        title = "HSDP in a CUDA graph" if layout == "graph" else layout.upper()
+        self._begin(f"{name} run", f"timing {title} in transparent mode")
         return self._launch(
             name,
             *arguments,
