@@ -18,6 +18,7 @@ from keepstep.model_aware.state.buffers import Buffers
 from keepstep.model_aware.state.gradients import GradientSnapshot
 from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.mirror import trial
+from keepstep.worker.process.cuda_graphs import watch_captures
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.tensors.device_budget import MINIMUM_BYTES, budget_of, watch_peak_resets
 from tests.cuda.lane import Lane
@@ -148,6 +149,23 @@ def reset_the_peak_after_a_validation() -> None:
 
 def test_peak_counts_although_the_script_resets_it(stub: Lane) -> None:
     stub.spawn(reset_the_peak_after_a_validation, CUDA_STUB_MEMORY_BYTES=str(256 << 20))
+
+
+def update_beside_a_graph() -> None:
+    watch_captures()
+    half_bytes = (torch.cuda.mem_get_info()[0] - FREE_BYTES) // 2
+    with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+        torch.empty(half_bytes, dtype=torch.uint8, device="cuda")[0].zero_()
+    budget = budget_of(torch.device("cuda", 0))
+    for _ in range(2):
+        graph.replay()
+        torch.empty(half_bytes, dtype=torch.uint8, device="cuda")
+        budget.step_ended()
+    assert MINIMUM_BYTES < budget.size_bytes <= FREE_BYTES // 2, budget.size_bytes
+
+
+def test_pool_of_a_graph_is_not_free_memory(stub: Lane) -> None:
+    stub.spawn(update_beside_a_graph, CUDA_STUB_MEMORY_BYTES=str(256 << 20))
 
 
 def fail_to_allocate_in_a_trial() -> None:

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from keepstep.patching.pytorch import torch_patches
+from keepstep.worker.process.cuda_graphs import has_captured
 
 MINIMUM_BYTES = 8 << 20
 _SHARE = 0.5
@@ -77,6 +78,8 @@ class DeviceBudget:
         limit_bytes = total_bytes * torch.cuda.get_per_process_memory_fraction(self._device)
         capacity_bytes = min(free_bytes + reserved_bytes, limit_bytes)
         needed_bytes = min(self._reserved_bytes, _FRAGMENTATION * self._allocated_bytes)
+        if has_captured():  # a graph's memory counts as free between its replays, but nothing else can use it
+            needed_bytes = max(needed_bytes, reserved_bytes)
         share_bytes = int(_SHARE * (capacity_bytes - needed_bytes))
         self._reserve_bytes = max(MINIMUM_BYTES, min(_MAX_RESERVE_BYTES, share_bytes // 4))
         self._granted_bytes = max(MINIMUM_BYTES, share_bytes - self._reserve_bytes)
