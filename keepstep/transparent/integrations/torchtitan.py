@@ -104,7 +104,7 @@ INTEGRATIONS = (
     Integration(
         name="torchtitan",
         distributions=("torchtitan",),
-        tested=("0.2", *_RELEASES),
+        tested=("0.2", "0.5"),
         purpose="Has it capture its CUDA graphs again after a recovery.",
         adapters=tuple(
             Adapter(

@@ -11,15 +11,15 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from tests.cuda.stub import control
 from tests.transparent.scripts.marks import mark
 
 parser = argparse.ArgumentParser()
 parser.add_argument("layout", choices=["fsdp", "replicas"])
+parser.add_argument("--rows", type=int, default=8)
 parser.add_argument("--steps", type=int, default=40)
 parser.add_argument("--keep-gradients", action="store_true", help="as with a graph for each micro-batch")
-parser.add_argument("--graphed-update", action="store_true")
 options = parser.parse_args()
-ROWS = 40_000  # too many gradients to copy at each step, so they are watched
 VALIDATION_PERIOD = 7
 EAGER_CALLS = 3
 
@@ -31,7 +31,7 @@ torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")
 rank = dist.get_rank()
 torch.manual_seed(0)
-model = nn.Sequential(nn.Embedding(ROWS, 64), nn.Dropout(), nn.Linear(64, 4)).cuda()
+model = nn.Sequential(nn.Embedding(options.rows, 64), nn.Dropout(), nn.Linear(64, 4)).cuda()
 if options.layout == "fsdp":
     fully_shard(model)
 else:
@@ -60,17 +60,19 @@ else:
         forward_backward, parameters=model.parameters(), num_warmup_iterations=EAGER_CALLS
     )
 validate = wrap(evaluate, num_warmup_iterations=1)
-update = wrap(optimizer.step, num_warmup_iterations=EAGER_CALLS) if options.graphed_update else optimizer.step
 
 with open(f"log-{rank}", "w") as log:
     for step in range(options.steps):
         optimizer.zero_grad(set_to_none=not options.keep_gradients)
         dist.all_reduce(torch.ones(1, device="cuda"))  # replicas log this
         mark("before")
+        if os.environ.get("TEST_HANG") == f"worker {os.environ.get('KEEPSTEP_WORKER')}, step {step}":
+            torch.cuda.synchronize()
+            control.lose_next_collective()
         loss, _ = train(torch.randint(8, (4,)).cuda())
         mark("after")
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        update()
+        optimizer.step()
         print(step, loss.item(), file=log)
         if (step + 1) % VALIDATION_PERIOD == 0:
             with torch.no_grad():
