@@ -74,6 +74,13 @@ def test_recovery_time_leaves_out_migrations_rollbacks_and_waits_for_a_node(tmp_
     assert found["inputs"]["recovery_h"] == pytest.approx(0.01)
 
 
+def test_rehearsal_gives_neither_a_failure_nor_a_recovery_time(tmp_path, capsys):
+    kind, body = closed(1, 50)
+    rehearsal = (kind, {**body, "cause": "rehearsal", "evidence": {"rehearsal": {"step": 5}}})
+    text = " ".join(run_json(capsys, *COST, write_ledger(tmp_path, JOB, rehearsal, end()))["assumptions"])
+    assert "Ledger: 0 failures" in text and "no recovery time" in text
+
+
 def test_longest_measurement_counts_after_a_failover(tmp_path, capsys):
     ledger = write_ledger(tmp_path, JOB)
     hourly = ("note", {"about": "head", "overhead": overhead(steps=3000, snapshot=0.02)})
