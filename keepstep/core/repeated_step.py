@@ -19,9 +19,10 @@ GRADIENT_SUMS = 256
 # A loss in bfloat16 moves in steps of up to 0.8%. Tokens that go to other experts change gradients far more.
 LOSS_LIMIT = 0.02
 GRADIENT_LIMIT = 0.5
-SAME_DATA_LIMIT = 1e-5  # other data would change a loss by more than this
+SAME_DATA_LIMIT = 1e-5  # other data or dropout masks usually change a loss by more than this
 MIN_LOSS_SCALE = 0.01  # near zero, rounding is large in relation to the loss
 MAX_DIFFERENCE = 2.0  # that of opposite values
+UNKNOWN_CAUSE = "rounding can explain that, but so can state that was not restored"
 
 
 class SiteValue(NamedTuple):
@@ -175,5 +176,5 @@ def why_not_bit_exact(summary: Mapping[str, Any]) -> str | None:
     if summary["batch_mismatches"]:
         return "the repeated step has read other batches than its first attempt, although its losses agree"
     if summary["result"] == "close":
-        return "the repeated step differs slightly from its first attempt, as with nondeterministic kernels"
+        return f"the repeated step differs from its first attempt; {UNKNOWN_CAUSE}"
     return None

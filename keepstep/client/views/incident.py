@@ -73,6 +73,8 @@ def _compared(incident: Mapping[str, Any]) -> str:
     text = f", {counted(comparison['ranks'], 'rank')} compared"
     if comparison["batch_mismatches"]:
         return f"{text} (other batches)"
+    if comparison["batch_ranks"] and not (comparison["loss_ranks"] or comparison["gradient_ranks"]):
+        return f"{text} (equal batches, no losses)"
     largest = max(comparison["loss_difference"] or 0, comparison["gradient_difference"] or 0)
     return f"{text} (largest difference {100 * largest:.3g}%)" if comparison["ranks"] else text
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.events import StepRejected
-from keepstep.core.repeated_step import describe_comparison
+from keepstep.core.repeated_step import SAME_DATA_LIMIT, UNKNOWN_CAUSE, describe_comparison
 from keepstep.core.state.incident import RECOVERED, REHEARSAL, Incident
 from keepstep.core.text import counted
 
@@ -102,6 +102,8 @@ def judge_rehearsal(incident: Incident, *, is_stopping: bool) -> tuple[Rehearsal
     )
     if not incident.bit_exact:
         return RehearsalStage.DIFFERED, f"{incident.inexact_reason or 'the restore was inexact'}; {text}"
+    if (incident.comparison["loss_difference"] or 0.0) > SAME_DATA_LIMIT and not failure:
+        return RehearsalStage.INCONCLUSIVE, f"the losses differ ({UNKNOWN_CAUSE}); {text}"
     has_agreed = incident.comparison["result"] in ("equal", "close") and not failure
     return RehearsalStage.AGREED if has_agreed else RehearsalStage.INCONCLUSIVE, text
 

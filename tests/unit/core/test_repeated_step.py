@@ -64,6 +64,8 @@ def test_only_a_clear_difference_counts(first, repeated, expected):
         (None, True, True, "0 ranks compared"),
         (EQUAL, True, True, "2 ranks compared (largest difference 0%)"),
         (StepComparison(loss_difference=1e-4), False, True, "(largest difference 0.01%)"),
+        (StepComparison(loss_difference=0.01), False, True, "so can state that was not restored"),
+        (StepComparison(batches_differ=False), True, True, "2 ranks compared (equal batches, no losses)"),
         (DIFFERENT, False, False, "losses differ by up to 25% on 2"),
         (StepComparison(batches_differ=True, is_truncated=True), False, False, "2 of 2 (only the first 32"),
     ],

@@ -102,6 +102,12 @@ def test_difference_stays_in_the_status():
     assert "has changed the training" in job.machine.rejection_reason(REQUEST)
 
 
+@pytest.mark.parametrize(("difference", "stage"), [(1e-6, "agreed"), (1e-3, "inconclusive")])
+def test_loss_that_other_dropout_masks_could_explain_is_no_agreement(difference, stage):
+    comparison = StepComparison(loss_difference=difference, gradient_difference=0.01)
+    assert result(resume(pause(requested()), comparison)).startswith(stage)
+
+
 def test_nothing_to_compare_is_no_agreement():
     assert result(resume(pause(requested()), None)).startswith("inconclusive")
 
