@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.loaders.seeds import Seed
 
 CHUNK_ENTRIES = 128
 
@@ -23,6 +24,7 @@ class Receipt(NamedTuple):
         obstacle: Why it could not save one.
         omission: What its checkpoints leave out.
         shared: Its shared values.
+        seeds: Those that a stream has chosen, if this is its first batch of an epoch.
     """
 
     worker: int
@@ -34,6 +36,14 @@ class Receipt(NamedTuple):
     obstacle: str
     omission: str
     shared: dict[str, Any]
+    seeds: tuple[Seed, ...] = ()
+
+
+class SeededRequest(NamedTuple):
+    """Replaces a packed request in a `Progress`, if its receipt has seeds."""
+
+    request: bytes
+    seeds: tuple[Seed, ...]
 
 
 class StopRecording:
@@ -66,6 +76,8 @@ class Progress:
         self._tail: tuple[Entry, ...] = ()
 
     def add(self, message: bytes, receipt: Receipt, *, is_request: bool) -> None:
+        if receipt.seeds:
+            message = pack(SeededRequest(message, receipt.seeds))
         entry = (message, receipt.checksum)
         if not self._is_open:
             self.opening, self._is_open = (*self.opening, entry), is_request

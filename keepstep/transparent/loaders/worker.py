@@ -16,7 +16,8 @@ from keepstep.transparent.loaders import scope, shared_values
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
-from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, StopRecording
+from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt, SeededRequest, StopRecording
+from keepstep.transparent.loaders.seeds import Seed, StreamSeeds
 from keepstep.transparent.process import clocks
 
 CHECKPOINT_S, CHECKPOINT_MESSAGES = 0.25, 32  # a checkpoint is due after either
@@ -87,6 +88,8 @@ class _Channel:
         self._obstacle = self._doubt = ""
         self._has_request = self._is_open = self._ended = self._opening_ended = False
         self._is_recording = True
+        self._is_stream = isinstance(roots["dataset"], IterableDataset)
+        self._seeds: StreamSeeds | None = None
         self._checksum: int | None = 0
         self._started_s = time.monotonic()
         self._unsaved_s = self._rationed_s = 0.0
@@ -110,6 +113,11 @@ class _Channel:
                 message = self._requests.get(timeout=timeout)
             if self._is_checkpoint_due(message):
                 self._save(frame.f_locals, isinstance(message, _ResumeIteration))
+        recorded_seeds: tuple[Seed, ...] = ()
+        if isinstance(message, SeededRequest):
+            recorded_seeds = message.seeds
+            message = unpack(message.request)
+        self._watch_seeds(message, recorded_seeds)
         shared_values.merge(getattr(message, "shared", {}))
         self._has_request = self._has_request or isinstance(message, tuple)
         self._started_s = time.monotonic()
@@ -117,6 +125,7 @@ class _Channel:
 
     def put(self, reply: tuple[Any, Any]) -> None:
         key, data = reply
+        seeds = self._finish_seeds()
         # torchdata sends (batch, worker, changes of the dataset's state).
         batch = (
             data[0] if "torchdata" in sys._getframe(1).f_globals["__name__"] and type(data) is tuple else data
@@ -141,6 +150,7 @@ class _Channel:
                 self._obstacle,
                 omission or "",
                 shared_values.export(),
+                seeds,
             )
             self._results.put((receipt, data))
 
@@ -149,6 +159,17 @@ class _Channel:
 
     def close(self) -> None:
         self._results.close()
+
+    def _watch_seeds(self, message: object, recorded: Sequence[Seed]) -> None:
+        self._finish_seeds()  # the loop does not answer every request
+        # In later batches, a recorded seed would hide from the checksums that the state behind it was lost.
+        if self._is_stream and self._is_recording and isinstance(message, tuple) and not self._epoch_batches:
+            self._seeds = StreamSeeds(recorded)
+
+    def _finish_seeds(self) -> tuple[Seed, ...]:
+        seeds = () if self._seeds is None else self._seeds.finish()
+        self._seeds = None
+        return seeds
 
     def _open(self, loop: Mapping[str, Any]) -> None:
         self._is_open, self._opening_ended = True, self._ended
@@ -195,7 +216,7 @@ class _Channel:
         if not isinstance(message, tuple) or self._ended or self._opening_ended:
             return False
         # A stream's first batch often cannot be repeated, because it seeds a shuffle from the clock.
-        if self._epoch_batches == 1 and isinstance(self._roots["dataset"], IterableDataset):
+        if self._epoch_batches == 1 and self._is_stream:
             return True
         if self._unsaved_s < self._rationed_s:
             return False
