@@ -45,6 +45,8 @@ class JobCommand:
             set. Some of these change from run to run, so they only decide between jobs with equal arguments.
         contents: A digest of the script, if that identifies it under any name. Launchers generate such scripts.
         path_detail: The one of the `details` that stands for the script's path.
+        template: Like `contents`, without the places where the script spells out its own name or directory.
+        command: The `command_digest` of the user's command.
     """
 
     script: str | None
@@ -52,22 +54,26 @@ class JobCommand:
     details: frozenset[str] = frozenset()
     contents: str | None = None
     path_detail: str = ""
+    template: str | None = None
+    command: str = ""
 
     @classmethod
-    def of(cls, words: Sequence[str], directory: str, variables: Mapping[str, str]) -> JobCommand:
+    def of(
+        cls, words: Sequence[str], directory: str, variables: Mapping[str, str], command: str = ""
+    ) -> JobCommand:
         """Describe the job that runs `words` in `directory`, which is relative to where Keepstep was started."""
         details = [directory, words[0], *(f"{name}={value}" for name, value in variables.items())]
-        for word in words:
-            if word.endswith(_SETTINGS_SUFFIXES):
-                with contextlib.suppress(*_DAMAGE):
-                    details.append(read_text(Path(word.rpartition("=")[2]), limit_bytes=_MAX_BYTES))
+        details += _named_texts(words, _SETTINGS_SUFFIXES)
         arguments = [conceal(option, word) for option, word in itertools.pairwise(words)]
+        path = Path(words[0]).absolute()
         return cls(
             script=os.path.basename(words[0]),
             arguments=arguments,
             details=frozenset(map(_detail, details)),
             contents=_script_digest(words[0]),
             path_detail=_detail(words[0]),
+            template=_script_digest(words[0], without=(str(path.parent), path.stem)),
+            command=command,
         )
 
     def has_script_of(self, other: JobCommand) -> bool:
@@ -112,9 +118,25 @@ def _detail(text: str) -> str:
     return hashlib.sha256(os.fsencode(text)).hexdigest()[:6]
 
 
-def _script_digest(path: str) -> str | None:
+def command_digest(words: Sequence[str]) -> str:
+    """Identify the user's command by its words, and by the scripts and configuration files that they name."""
+    return _detail("\0".join([*words, *_named_texts(words, (".py", ".sh", *_SETTINGS_SUFFIXES))]))
+
+
+def _named_texts(words: Sequence[str], suffixes: tuple[str, ...]) -> list[str]:
+    texts = []
+    for word in words:
+        if word.endswith(suffixes) and os.path.isfile(path := word.rpartition("=")[2]):
+            with contextlib.suppress(*_DAMAGE):
+                texts.append(read_text(Path(path), limit_bytes=_MAX_BYTES))
+    return texts
+
+
+def _script_digest(path: str, without: Sequence[str] = ()) -> str | None:
     with contextlib.suppress(*_DAMAGE):
         if os.path.isfile(path) and not may_read_own_name(text := read_bytes(path, limit_bytes=_MAX_BYTES)):
+            for name in without:
+                text = text.replace(os.fsencode(name), b"\0")
             return hashlib.sha256(text).hexdigest()[:16]
     return None
 
@@ -200,6 +222,35 @@ def _continues(
     return False
 
 
+def resumes_generated_script(directory: Path, job: JobCommand) -> bool:
+    """Whether the job's script differs from that of the checkpoints only in the temporary name that it spells out.
+
+    Its launcher passes the settings in a file that is named after the script. It also chooses some of them anew,
+    such as the output folder in which it later expects the results. So such a job can only resume with changes.
+
+    Raises:
+        UsageError: If it does, but the user may mean a new job.
+    """
+    owner = _owner(directory)
+    if owner is None or owner.template is None or owner.template != job.template:
+        return False
+    try:
+        if owner.contents == job.contents or not list_checkpoints(directory):
+            return False
+    except OSError:
+        return False  # the controller reports that
+    if (owner.command, owner.arguments) != (job.command, job.arguments):
+        reason = "the command, or a file that it names, has changed"
+    elif _is_finished(directory):
+        reason = "that job has finished"
+    else:
+        return True
+    raise UsageError(
+        f"{directory} has the checkpoints of a generated script, and {reason}. "
+        f"Pass {CHANGES_FLAG} to continue from them, or use another --checkpoint-dir"
+    )
+
+
 def _is_finished(directory: Path) -> bool:
     return (progress := read_progress(directory)) is not None and progress.state == "finished"
 
@@ -213,6 +264,8 @@ def _owner(directory: Path) -> JobCommand | None:
             details=frozenset(body["details"]),
             contents=body.get("contents"),
             path_detail=str(body.get("path_detail", "")),
+            template=body.get("template"),
+            command=str(body.get("command", "")),
         )
     with contextlib.suppress(OSError):
         for checkpoint in list_checkpoints(directory):

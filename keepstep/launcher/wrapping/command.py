@@ -25,6 +25,7 @@ from keepstep.config.script_check import LAUNCHERS, executable_command
 from keepstep.config.settings import SETTINGS, STOP_SIGNALS, resolve
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_INTERNAL, EXIT_USAGE
+from keepstep.launcher.wrapping.checkpoint_dirs import command_digest
 from keepstep.launcher.wrapping.context import (
     CONTEXT_VARIABLE,
     DIRECT_COMMAND,
@@ -82,6 +83,7 @@ def run_wrapped(
                 subcommand=subcommand,
                 flags=_flags(given, settings),
                 words=[variable_digest("", word) for word in words[1:]],
+                command=command_digest(words),
                 directory=os.getcwd(),
                 folder=folder,
                 prefix=sys.prefix,

@@ -29,6 +29,7 @@ class WrapperContext:
         subcommand: "run" or "controller".
         flags: The user's options by key, with absolute paths.
         words: The `variable_digest` of each word of the command.
+        command: Its `command_digest`.
         directory: The wrapper's working directory.
         folder: The wrapper's private directory. It is missing on other machines, which srun may reach.
         prefix: The wrapper's Python environment.
@@ -40,6 +41,7 @@ class WrapperContext:
     subcommand: str
     flags: dict[str, str]
     words: list[str]
+    command: str
     directory: str
     folder: str
     prefix: str

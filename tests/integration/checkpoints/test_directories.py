@@ -3,6 +3,7 @@
 import errno
 import shutil
 import signal
+import sys
 
 import pytest
 
@@ -94,3 +95,30 @@ def test_renamed_script_resumes_and_survives_a_kill(tmp_path, baseline):
         assert job.finish() == baseline
         assert_resumed(job, step)
         assert job.notes("changed")
+
+
+GENERATING_LAUNCHER = """
+import pathlib, subprocess, sys, tempfile
+
+output = pathlib.Path(tempfile.mkdtemp(dir="."), "result")
+with tempfile.TemporaryDirectory(dir=".") as folder:
+    script = pathlib.Path(folder, "ranks.py").absolute()
+    script.with_name("output").write_text(str(output))
+    setup = f"OUTPUT = open('{script.with_name('output')}').read()"
+    script.write_text("\\n".join([setup, open(sys.argv[1]).read(), "open(OUTPUT, 'w').close()"]))
+    subprocess.run([sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", script, "ddp"], check=True)
+assert output.exists()
+"""
+
+
+def test_same_command_resumes_a_generated_script_with_its_new_output_folder(tmp_path, baseline):
+    (tmp_path / "launch.py").write_text(GENERATING_LAUNCHER)
+    with CheckpointedJob(tmp_path, "transparent", "ddp") as job:
+        job.script = (sys.executable, "launch.py", str(MODES["transparent"]))
+        job.start()
+        job.train()
+        step = stop(job)
+        job.start()
+        assert job.finish() == baseline
+        assert_resumed(job, step)
+        assert "OUTPUT was" in job.output

@@ -4,9 +4,17 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.checkpoint.layout import MANIFEST
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.errors import UsageError
-from keepstep.launcher.wrapping.checkpoint_dirs import RECORD, JobCommand, choose_number, numbered
+from keepstep.launcher.wrapping.checkpoint_dirs import (
+    RECORD,
+    JobCommand,
+    choose_number,
+    command_digest,
+    numbered,
+    resumes_generated_script,
+)
 from keepstep.launcher.wrapping.context import UNFINISHED_COMMAND
 from keepstep.ledger.checkpoint_progress import write_progress
 from tests.support.archives import extract
@@ -103,3 +111,52 @@ def test_generated_scripts_are_found_by_their_contents(tmp_path, last):
 def test_copies_of_a_script_are_told_apart_by_name(tmp_path, text, name, number):
     sweep(tmp_path, generated(tmp_path / "a.py", text), generated(tmp_path / "b.py", text))
     assert sweep(tmp_path, generated(tmp_path / name, text)) == [number]
+
+
+def naming_itself(path, command="tool lr=1", call="train"):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"{call}('{path.with_suffix('.state')}')")
+    return JobCommand.of([str(path)], ".", {}, command_digest(command.split()))
+
+
+def saved(folder, command, last="ended"):
+    sweep(folder, command, last=last)
+    (folder / "ck/step-1").mkdir()
+    (folder / "ck/step-1" / MANIFEST).touch()
+    return folder / "ck"
+
+
+@pytest.mark.parametrize(
+    ("name", "call", "resumes"),
+    [
+        ("x/tmp2.py", "train", True),
+        ("y/tmp1.py", "train", True),
+        ("x/tmp1.py", "train", False),
+        ("x/tmp2.py", "distill", False),
+    ],
+)
+def test_only_a_new_temporary_name_implies_a_resume_with_changes(tmp_path, name, call, resumes):
+    directory = saved(tmp_path, naming_itself(tmp_path / "x/tmp1.py"))
+    assert resumes_generated_script(directory, naming_itself(tmp_path / name, call=call)) == resumes
+
+
+@pytest.mark.parametrize(
+    ("rate", "text", "last", "reason"),
+    [
+        (2, "old", "ended", "has changed"),
+        (1, "new", "ended", "has changed"),
+        (1, "old", "finished", "has finished"),
+    ],
+)
+def test_generated_script_needs_the_flag_if_it_may_be_a_new_job(tmp_path, rate, text, last, reason):
+    tool = tmp_path / "tool.py"
+    tool.write_text("old")
+    directory = saved(tmp_path, naming_itself(tmp_path / "tmp1.py", f"python {tool} lr=1"), last)
+    tool.write_text(text)
+    with pytest.raises(UsageError, match=f"{reason}. Pass --resume-with-changes"):
+        resumes_generated_script(directory, naming_itself(tmp_path / "tmp2.py", f"python {tool} lr={rate}"))
+
+
+def test_generated_script_without_checkpoints_may_change(tmp_path):
+    sweep(tmp_path, naming_itself(tmp_path / "tmp1.py"))
+    assert not resumes_generated_script(tmp_path / "ck", naming_itself(tmp_path / "tmp2.py", "tool lr=2"))
