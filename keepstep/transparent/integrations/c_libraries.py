@@ -6,7 +6,13 @@ from types import ModuleType
 
 from keepstep.patching.declarations import Adapter, Integration
 from keepstep.patching.patches import Patches
+from keepstep.transparent.census.exemptions import exempt_instances
 from keepstep.transparent.process.foreign_calls import load_library
+
+
+def _declare() -> None:
+    exempt_instances("ctypes.CDLL", "C functions, looked up on first use")
+    exempt_instances("ctypes.LibraryLoader", "C libraries, loaded on first use")
 
 
 def _install(module: ModuleType, patches: Patches) -> None:
@@ -19,6 +25,7 @@ INTEGRATIONS = (
         distributions=(),
         tested=(),
         purpose="Has a drill repeat one of the steps in which the script calls a C library.",
+        declare=_declare,
         adapters=(
             Adapter(
                 module="ctypes",

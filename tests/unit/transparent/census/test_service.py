@@ -166,6 +166,8 @@ def test_listed_function_is_watched_even_if_its_own_variable_is_not(rank, monkey
 
 
 HARMLESS = {
+    "C function": ("import ctypes\nlibc = ctypes.CDLL(None)", "libc.getpid()"),
+    "C library": ("import ctypes\nloader = ctypes.LibraryLoader(ctypes.CDLL)", "loader['libm.so.6']"),
     "equal value": ("state = float('1.5')", "state = float('1.5')"),
     "lru_cache": ("import functools; state = functools.cache(lambda x: [x])", "state(1)"),
     "singledispatch": ("import functools; state = functools.singledispatch(lambda x: x)", "state(1)"),
