@@ -48,6 +48,7 @@ from keepstep.transparent.snapshot.interpreter import threads
 from keepstep.transparent.snapshot.interpreter.thread_effects import (
     class_attribute,
     is_iterator,
+    package_of,
     variables_of,
 )
 from keepstep.transparent.snapshot.interpreter.thread_survey import is_harmless
@@ -92,11 +93,18 @@ def watch_loader_classes() -> None:
     for cls in classes:
         is_iterable = type(namespace_of(cls).get("__iter__")) is FunctionType
         if is_iterable and methods_of(cls) and not class_attribute(cls, "__next__"):
-            bases = [base for base in cls.__mro__ if not is_harmless(class_location(base)[0])]
+            bases = [base for base in cls.__mro__ if not _has_integration(base)]
             members = [member for base in bases for member in namespace_of(base).values()]
             codes = [member.__code__ for member in members if type(member) is FunctionType]
             if any(_THREAD_CLASS.search(name) for code in codes for name in code.co_names):
                 _patch(cls)
+
+
+def _has_integration(cls: type) -> bool:
+    """Return whether Keepstep restores the iterations of a class by other means."""
+    namespace = getattr(namespace_of(cls).get("__iter__"), "__globals__", {})
+    is_patched = namespace is not globals() and package_of(namespace) == "keepstep"
+    return is_patched or is_harmless(class_location(cls)[0])
 
 
 def _is_watching() -> bool:
@@ -341,6 +349,9 @@ def _note_iteration(prefetcher: Prefetcher, iterator: Any) -> object:
     cls = type(iterator)
     is_patchable = type(class_attribute(cls, "__next__")) is FunctionType and cls.__weakrefoffset__
     if not is_patchable or rule_for(cls) not in (None, _RULE):
+        if class_attribute(cls, "__len__"):  # which a relay would hide
+            prefetcher.is_blind = True
+            return iterator
         iterator = RelayIterator(iterator)
     _patch(type(iterator))
     prefetcher.set_iterator(iterator)
@@ -430,9 +441,7 @@ class _Loaders(threads.LoaderThreads):
         for prefetcher in filter(_is_ruled, _all()):
             if id(loader := prefetcher.loader()) in _prefetchers:  # or an earlier one has absorbed it
                 _find_parts(prefetcher)
-                prefetcher.log.steps += 1
-                if not prefetcher.log.positions:
-                    prefetcher.save_if_due()
+                prefetcher.note_commit()
                 objects += [loader, prefetcher.iterator(), *prefetcher.parts.values()]
         return objects
 

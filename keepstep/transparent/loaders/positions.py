@@ -48,6 +48,14 @@ class StoredLog(NamedTuple):
     entries: bytes
 
 
+class _Probe(NamedTuple):
+    """The state of a loader that seems unused. `allowed_changes` are those that filling its queue may still cause."""
+
+    checksum: bytes
+    allowed_changes: int
+    next_s: float
+
+
 def entry_of(batch: object) -> int:
     return batch_checksum(batch, with_slots=True) or 0
 
@@ -60,6 +68,7 @@ class PositionLog:
         has_jumped: The loader was changed otherwise than by taking a batch, so earlier positions may not lead here.
         steps: The commit points since the last save.
         failure: Why the last save has failed, or None.
+        moves_unseen: The state has changed without an entry, so the script has another way to take batches.
     """
 
     def __init__(self, count: int = 0, stored: StoredLog | None = None) -> None:
@@ -68,6 +77,9 @@ class PositionLog:
         self.has_jumped = False
         self.steps = 0
         self.failure: str | None = None
+        self.moves_unseen = False
+        self._committed_count = -1
+        self._probe: _Probe | None = None  # the last one since the last entry
         self._entries = array("q", stored.entries if stored else b"")
         self._failed_saves = 0
         self._saved_count = self.positions[-1].count_before if self.positions else count
@@ -100,6 +112,31 @@ class PositionLog:
         self.positions.clear()
         del self._entries[:]
 
+    def note_commit(self, read_state: Callable[[], object], may_fill: Callable[[], bool]) -> None:
+        """Count a commit point. After a step without entries, check that the state has stood still too."""
+        self.steps += 1
+        is_used = self.count != self._committed_count and self.count > 0
+        self._committed_count = self.count
+        if is_used:
+            self._probe = None
+            self.moves_unseen = False
+        last = self._probe
+        started_s = time.monotonic()
+        is_rationed = last and (started_s < last.next_s or self.steps % (self._rationed_steps or 1))
+        if is_used or is_rationed or self.moves_unseen or not self.positions:
+            return
+        is_filling = may_fill()
+        try:
+            checksum = _packed_in_thread(lambda: entry_of(read_state()))
+        except Exception as error:
+            self._note_failure(error)
+            return
+        self._failed_saves = 0
+        allowed = last.allowed_changes - (checksum != last.checksum) if last else CHECKPOINT_MESSAGES
+        self.moves_unseen = allowed < 0
+        next_s = _end_of_ration_s(started_s, time.monotonic() - started_s)
+        self._probe = _Probe(checksum, allowed if is_filling else 0, next_s)
+
     def is_save_due(self) -> bool:
         if self._failed_saves >= MAX_FAILED_SAVES:
             return False
@@ -116,21 +153,24 @@ class PositionLog:
         try:
             data = _packed_in_thread(read_state)
         except Exception as error:
-            self.failure = repr(error)
-            self._failed_saves += MAX_FAILED_SAVES if isinstance(error, TimeoutError) else 1
-            if self._failed_saves >= MAX_FAILED_SAVES:
-                self.clear()
+            self._note_failure(error)
         else:
             self.failure = None
             self._failed_saves = 0
             pieces = tuple(data[start : start + _PIECE_BYTES] for start in range(0, len(data), _PIECE_BYTES))
             self._append(SavedPosition(self.count, pieces, is_given))
         cost_s = time.monotonic() - started_s + len(data) / BYTES_PER_S
-        self._rationed_until_s = started_s + WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
+        self._rationed_until_s = _end_of_ration_s(started_s, cost_s)
         self._rationed_steps = LARGE_POSITION_STEPS if len(data) > LARGE_POSITION_BYTES else 0
         self._saved_count = self.count
         self.has_jumped = False
         self.steps = 0
+
+    def _note_failure(self, error: Exception) -> None:
+        self.failure = repr(error)
+        self._failed_saves += MAX_FAILED_SAVES if isinstance(error, TimeoutError) else 1
+        if self._failed_saves >= MAX_FAILED_SAVES:
+            self.clear()
 
     def _append(self, position: SavedPosition) -> None:
         """A new position has no batches to check it by, so an older one stays."""
@@ -141,6 +181,10 @@ class PositionLog:
         ):
             self._entries = array("q", self.entries_after(positions[1]))
             del positions[0]
+
+
+def _end_of_ration_s(started_s: float, cost_s: float) -> float:
+    return started_s + WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
 
 
 def _packed_in_thread(read_state: Callable[[], object]) -> bytes:

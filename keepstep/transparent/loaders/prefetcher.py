@@ -14,6 +14,7 @@ from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.positions import PositionLog, SavedPosition, repeat_entries
 from keepstep.transparent.snapshot import UncopyableError
 from keepstep.transparent.snapshot.interpreter.thread_effects import class_attribute, is_iterator
+from keepstep.transparent.snapshot.interpreter.threads import are_waiting
 from keepstep.transparent.snapshot.modules import namespace_of, per_class
 
 CONVINCING_BATCHES = 4  # fewer may have equal checksums by chance
@@ -120,9 +121,25 @@ class Prefetcher:
             with self.entering():
                 self.log.save(getattr(self.loader(), self.methods.save))
 
+    def note_commit(self) -> None:
+        def may_fill() -> bool:
+            idents = {thread.ident or 0 for thread in self.running_threads()}
+            return self.last_checksum is not None and not are_waiting(idents)
+
+        if not self.log.positions:
+            self.save_if_due()
+        if self._restored is None:
+            with self.entering():
+                self.log.note_commit(getattr(self.loader(), self.methods.save), may_fill)
+
     def capture(self) -> dict[str, Any]:
         if self._restored is not None:
             return self._restored
+        if self.log.moves_unseen:
+            raise UncopyableError(
+                "it prefetches in a thread, and its position changes without a call of next()",
+                "Take its batches with next() or a for loop.",
+            )
         if self.log.failure and not self.log.positions:
             raise UncopyableError(
                 f"it prefetches in a thread, and its {self.methods.save}() gives no position: {self.log.failure}",

@@ -128,6 +128,12 @@ def _is_scripts_own(stack: list[FrameType]) -> bool:
     return first is not None and is_user_namespace(first.f_globals)
 
 
+def are_waiting(idents: set[int]) -> bool:
+    """Return whether each of these threads has ended, or waits for a queue, an event or a pool's next task."""
+    stacks = [stack for ident, stack in _other_stacks().items() if ident in idents]
+    return all(stack[-1].f_code is _CONDITION_WAIT or not relevant_frames(stack) for stack in stacks)
+
+
 def _poll(condition: Callable[[], bool], timeout_s: float) -> bool:
     deadline_s = clock.running_s() + timeout_s
     while not (holds := condition()) and clock.running_s() < deadline_s:
@@ -222,15 +228,7 @@ class HelperThreads:
         idents = self.loaders.threads(ruled=True)
         self.loaders.follow(image)
         idents |= self.loaders.threads(ruled=True)
-
-        def are_idle() -> bool:
-            stacks = _other_stacks()
-            of_loaders = [stacks[ident] for ident in idents & stacks.keys()]
-            return all(
-                stack[-1].f_code is _CONDITION_WAIT or not relevant_frames(stack) for stack in of_loaders
-            )
-
-        _poll(are_idle, _LEFTOVER_S)
+        _poll(lambda: are_waiting(idents), _LEFTOVER_S)
 
     def problems(self, is_established: Callable[[int], bool]) -> list[Problem]:
         """Return the threads that the last `read` has not made restorable."""

@@ -43,6 +43,8 @@ class Counting:
         self.state["taken"] += 1
         return self.batches.get()
 
+    next_batch = __next__
+
 
 class Ahead(Counting):
     def state_dict(self):

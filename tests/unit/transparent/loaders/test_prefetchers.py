@@ -76,6 +76,7 @@ UNVERIFIED = {
     "makes this prefetching loader anew": (ANEW.format(""), []),
 }
 UNPROTECTED = {
+    "without a call of next()": ("loader = Counting()\nfor _ in range(76): commit(loader.next_batch())", []),
     "load_state_dict()": ("loader = Unseen()" + ZIPPED, []),
     "prefetches in a thread": (
         "held = WithReader(); older = iter(held); newer = iter(held)\nfor n in range(76): commit(older and newer and n)",
@@ -194,6 +195,15 @@ def test_method_that_blocks_is_called_once(log, monkeypatch):
     finally:
         released.set()
     assert "no result within" in log.failure
+
+
+@pytest.mark.parametrize(("is_filling", "steps"), [(False, 2), (True, 34)])
+def test_state_that_changes_without_batches_is_noticed(log, is_filling, steps):
+    log.save(dict)
+    for _ in range(steps):
+        assert not log.moves_unseen
+        log.note_commit(lambda: log.steps, lambda: is_filling)
+    assert log.moves_unseen
 
 
 def test_collective_in_a_save_is_not_issued(log):

@@ -7,6 +7,7 @@ from torch.utils.data import DataLoader
 
 from keepstep.transparent import loaders
 from keepstep.transparent.integrations.hf_datasets import streams
+from keepstep.transparent.loaders import discovery
 from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, patched, read, restored
 
@@ -82,3 +83,11 @@ def test_state_dict_follows_the_restored_iteration(rows):
         other = rows()
         other.load_state_dict(stream.state_dict())
         assert list(other) == list(iterator)
+
+
+def test_stream_is_not_taken_for_a_prefetching_loader():
+    stream = pytest.importorskip("datasets").Dataset.from_dict({"x": [1]}).to_iterable_dataset()
+    with patched():
+        discovery.watch_loader_classes()
+        iterator = iter(stream)
+    assert type(iterator).__name__ == "Stream"
