@@ -214,6 +214,8 @@ def _rehearsal_lines(status: Mapping[str, Any], flags: str) -> list[str]:
     )
     if status.get("can_rehearse") and not status["verification"]["verified"] and not has_result:
         risk = "" if status["checkpoints"] else ", with no --checkpoint-dir to fall back on"
+        if status["verification"]["census"] == "failed":
+            risk += " (after a failed census, that may change the training)"
         lines.append(f"  to test a recovery by restarting all ranks{risk}: keepstep rehearse{flags}")
     return lines
 

@@ -14,8 +14,9 @@ from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.mirrors import decision_pending
 from keepstep.core.job.protection.protection_status import reported_protection
 from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
-from keepstep.core.state.incident import REHEARSAL
+from keepstep.core.state.incident import REHEARSAL, Incident
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.rehearsal import Rehearsal, RehearsalStage
 from keepstep.core.text import name_ranks
 
@@ -100,6 +101,8 @@ def rehearsal_requested(state: JobState, event: RehearsalRequested, now_s: float
 def advance_rehearsal(state: JobState, now_s: float) -> None:
     """Take the next stage if it is due. Call before `advance_checkpoints`, which would request another save."""
     rehearsal = state.rehearsal
+    if rehearsal is not None and rehearsal.reports and state.incident is not None:
+        _complete_restart(state, state.incident, next(iter(rehearsal.reports.values())), now_s)
     if rehearsal is None or not rehearsal.stage.can_be_canceled:
         return
     checkpoints = state.checkpoints
@@ -136,10 +139,8 @@ def rank_paused(state: JobState, event: StepRejected, now_s: float) -> None:
     rehearsal = state.rehearsal
     is_current = event.generation == state.generations[-1].number
     decided = None if state.incident is None else state.incident.evidence.get(REHEARSAL)
-    if decided == {"generation": event.generation, "step": event.step}:
-        # An earlier controller has crashed before it could kill the ranks. An absent node may have taken copies with it.
-        if is_current and not (state.gone() or state.node_health.absent or state.checkpoints.last):
-            repeat_step(state, event.step, now_s)
+    if rehearsal is not None and decided == {"generation": event.generation, "step": event.step}:
+        rehearsal.reports[state.member_ranks[event.worker]] = event  # for `_complete_restart`
     elif (
         rehearsal is not None
         and rehearsal.stage is RehearsalStage.WAITING
@@ -152,6 +153,18 @@ def rank_paused(state: JobState, event: StepRejected, now_s: float) -> None:
         rehearsal.reports[state.member_ranks[event.worker]] = event
     else:
         _release(state, event.worker, event.step)
+
+
+def _complete_restart(state: JobState, incident: Incident, report: StepRejected, now_s: float) -> None:
+    """Kill ranks that still wait, because an earlier controller has crashed right after its decision."""
+    is_waiting = (
+        REHEARSAL in incident.evidence
+        and state.phase is JobPhase.RUNNING
+        and report.generation == state.generations[-1].number
+    )
+    # An absent node may have taken copies with it. It may also have no rank, and then no report follows its return.
+    if is_waiting and not (state.gone() or state.node_health.absent or state.checkpoints.last):
+        repeat_step(state, report.step, now_s)
 
 
 def _await_barrier(state: JobState, rehearsal: Rehearsal, save_outcome: str, now_s: float) -> None:

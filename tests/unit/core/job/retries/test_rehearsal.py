@@ -94,6 +94,13 @@ def test_status_suggests_a_rehearsal_until_one_has_agreed():
     assert "keepstep rehearse" not in text and "rehearsal 1 agreed" in text and "unverified" in text
 
 
+def test_suggestion_warns_after_a_failed_census():
+    job = with_shards("aa")
+    assert "may change the training" not in status_text(job)
+    job.send(events.CensusTaken(worker=1, ok=False, step=3, detail="lib.counter", drill_address=""))
+    assert "may change the training" in status_text(job)
+
+
 def test_difference_stays_in_the_status():
     job = resume(pause(requested()), StepComparison(loss_difference=0.5))
     assert not only(job).counted
@@ -173,6 +180,27 @@ def test_new_controller_completes_a_decided_restart():
     job = pause(after_controller_restart(pause(requested())))
     assert killed(job) == [0, 1] and not released(job)
     assert result(resume(job)).startswith("agreed")
+
+
+def test_decided_restart_follows_the_last_agent_even_if_that_has_no_rank():
+    job = with_shards("aa", spares=2, slots=3)
+    job.send(events.AgentJoined(node="there", slots=1))
+    job.advance_time(60)
+    [spare] = job.machine.state.members.of_node("there")
+    job = pause(after_controller_restart(pause(requested(job))))
+    assert set(killed(job)).isdisjoint({0, 1})
+    job.send(events.AgentJoined(node="there", slots=1, workers=(spare.number,)))
+    assert killed(job)[-2:] == [0, 1] and result(resume(job)).startswith("agreed")
+
+
+@pytest.mark.parametrize("stage", ["saving", "waiting"])
+def test_script_that_ends_before_the_barrier_cancels_it(stage):
+    job = requested(test_giving_up.training() if stage == "saving" else None)
+    assert result(job).startswith(stage)
+    for worker in job.generation.ranks:
+        job.send(events.WorkerFinished(worker=worker, step=11, generation=0))
+    assert result(job) == "canceled: the job is ending"
+    assert not set(killed(job)) & {0, 1} and not job.persisted("incident")
 
 
 def test_barrier_follows_the_save():
