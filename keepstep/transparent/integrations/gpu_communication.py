@@ -74,6 +74,20 @@ INTEGRATIONS = (
         ),
     ),
     Integration(
+        name="Dist-MoE",
+        distributions=("dist_moe",),
+        tested=(),
+        purpose="Reports a torchtitan job that uses it as unprotected.",
+        adapters=(
+            connection_watch(
+                "Dist-MoE",
+                "torchtitan.models.common.dist_moe.runtime",
+                "DistMoeRuntime.__init__",
+                switches=LibrarySwitches({"torchtitan": "In torchtitan, omit DistMoeTransform."}),
+            ),
+        ),
+    ),
+    Integration(
         name="NVSHMEM",
         distributions=("nvshmem4py-cu13", "nvshmem4py-cu12"),
         tested=(),
