@@ -21,6 +21,8 @@ LATENCY_MS = 1000  # long enough for a few Python statements on a busy machine
 
 def gradients_match_the_cpu() -> None:
     host = torch.nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0)
+    host.norm1 = torch.nn.RMSNorm(8)
+    torch.nn.init.normal_(host.norm1.weight)
     device, samples = copy.deepcopy(host).to("cuda:1"), torch.randn(3, 2, 8)
     host(samples).sin().sum().backward()
     device(samples.to("cuda:1")).sin().sum().backward()
@@ -44,6 +46,9 @@ def operators_match_the_cpu() -> None:
     ):
         host = torch.arange(12).view(3, 4)
         torch.testing.assert_close(compute(host.cuda()).cpu(), compute(host))
+    matrix = torch.randn(4, 4).bfloat16()
+    product = torch.mm(matrix.cuda(), matrix.cuda(), out_dtype=torch.float32)
+    torch.testing.assert_close(product.cpu(), matrix.float() @ matrix.float())
 
 
 def mixed_devices_are_rejected() -> None:
