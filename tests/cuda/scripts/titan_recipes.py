@@ -1,6 +1,7 @@
 """torchtitan's own recipes at a small size, for `-m torchtitan.train --module`. Only flash attention is replaced."""
 
 import dataclasses
+import functools
 from unittest import mock
 
 import torch
@@ -12,7 +13,6 @@ from torchtitan.models.llama3 import flavors as llama_flavors
 from torchtitan_recipes.models.llama3 import llama3_8b
 from torchtitan_recipes.tests.models.gpt_oss import gpt_oss_debugmodel
 
-TOKENS = 16
 WORDS = 64
 STEPS = 44
 
@@ -47,7 +47,7 @@ def shortened(config):
     config.loss.loss_fn.global_vocab_size = WORDS
     config.loss.num_chunks = 2
     config.hf_assets_path = "tokenizer"
-    config.training.num_tokens_per_microbatch_per_dp_rank = TOKENS
+    config.training.num_tokens_per_microbatch_per_dp_rank = model.max_context_length
     config.training.steps = STEPS
     config.metrics.log_freq = 1
     config.checkpointer = CheckpointManager.Config(interval=10, keep_latest_k=3)
@@ -56,12 +56,13 @@ def shortened(config):
 
 
 def llama():
-    """Llama 3 8B, with CUDA graphs, selective recomputation, a streamed dataset and the profiler."""
+    """Llama 3 8B, with CUDA graphs, selective recomputation and a streamed dataset. It ends before its first trace."""
+    small = functools.partial(llama_flavors._debugmodel, n_heads=1)
     with (
-        mock.patch.dict(llama_flavors.MODEL_FLAVORS, {"8B": llama_flavors.MODEL_FLAVORS["debugmodel"]}),
+        mock.patch.dict(llama_flavors.MODEL_FLAVORS, {"8B": (small, 256)}),
         resized(llama_flavors, "_build_llama3_layers", n_layers=1, hidden_dim=16),
     ):
-        config = llama3_8b(TOKENS)
+        config = llama3_8b(seq_len=256)  # the comparison of repeated steps skips shorter batches
     source = config.dataloader.dataset.dataset.source
     source.path = "tests/assets/c4_test"
     source.name = None
@@ -74,5 +75,5 @@ def gpt_oss():
         resized(gpt_oss_flavors, "_build_gptoss_layers", n_layers=1, hidden_dim=16, num_experts=4, top_k=2),
         resized(gpt_oss_flavors, "_make_gptoss_attn_config", n_heads=1, n_kv_heads=1),
     ):
-        config = gpt_oss_debugmodel(TOKENS, parallelism=ParallelismConfig(expert_parallel_degree=2))
+        config = gpt_oss_debugmodel(seq_len=16, parallelism=ParallelismConfig(expert_parallel_degree=2))
     return shortened(dataclasses.replace(config, metrics=llama3_8b().metrics))  # with TensorBoard
