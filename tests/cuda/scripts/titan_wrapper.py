@@ -26,6 +26,7 @@ EAGER_CALLS = 3
 NAME = "cuda_graph" if importlib.util.find_spec("torchtitan.distributed.cuda_graph") else "accelerator_graph"
 graphs = importlib.import_module(f"torchtitan.distributed.{NAME}")
 wrap = getattr(graphs, f"wrap_with_{NAME}")
+getattr(graphs, f"{NAME}_manager").capture_allowed = False  # as its validator does, in a library's global
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")
@@ -73,7 +74,9 @@ with open(f"log-{rank}", "w") as log:
         mark("after")
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
-        print(step, loss.item(), file=log)
+        if step == 1:
+            getattr(graphs, f"{NAME}_manager").capture_allowed = True
+        print(step, loss.item(), getattr(graphs, f"{NAME}_manager").capture_allowed, file=log)
         if (step + 1) % VALIDATION_PERIOD == 0:
             with torch.no_grad():
                 print([validate(torch.randint(8, (4,)).cuda()).item() for _ in range(3)], file=log)
