@@ -89,7 +89,8 @@ def watch_loader_classes() -> None:
     """
     classes: list[type] = [object] if _is_watching() else []
     for cls in classes:
-        classes += [subclass for subclass in type.__subclasses__(cls) if subclass.__base__ is cls]
+        subclasses: list[type] = type.__subclasses__(cls)
+        classes += [subclass for subclass in subclasses if subclass.__base__ is cls]
     for cls in classes:
         is_iterable = type(namespace_of(cls).get("__iter__")) is FunctionType
         if is_iterable and methods_of(cls) and not class_attribute(cls, "__next__"):
