@@ -1,6 +1,7 @@
 """What a rank leaves of a step, and what its successor makes of it."""
 
 import dataclasses
+import inspect
 import os
 import threading
 from collections import UserDict
@@ -15,6 +16,7 @@ from keepstep.core.repeated_step import GRADIENT_SUMS, MAX_VALUES, StepCompariso
 from keepstep.errors import ProtectionError
 from keepstep.patching.patches import Patches
 from keepstep.transparent import step_values
+from keepstep.transparent.snapshot.interpreter.thread_survey import relevant_frames
 from keepstep.transparent.step_values import StepRecorder, data_checksum
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.memory.step_values import unpack_step_values
@@ -123,15 +125,26 @@ def test_failed_lookup_only_logs(session):
     session.log.assert_called_once()
 
 
-def test_loader_without_workers_is_recorded(session, monkeypatch):
+@pytest.fixture
+def patched_loaders(session, monkeypatch):
     monkeypatch.setattr(step_values, "torch_patches", patches := Patches())
     monkeypatch.setattr(step_values, "recorder", started(session))
     monkeypatch.setattr(step_values, "scope", mock.Mock())
     step_values.install()
-    try:
-        batches = list(DataLoader(torch.arange(12).view(4, 3), batch_size=2))
-    finally:
-        patches.remove()
+    yield
+    patches.remove()
+
+
+def test_thread_survey_sees_the_code_below_a_recorded_loader(patched_loaders):
+    def is_seen(_):
+        frames = [entry.frame for entry in reversed(inspect.stack(context=0))]
+        return frames[-1] in relevant_frames(frames)
+
+    assert list(DataLoader([0], collate_fn=is_seen)) == [True]
+
+
+def test_loader_without_workers_is_recorded(session, patched_loaders):
+    batches = list(DataLoader(torch.arange(12).view(4, 3), batch_size=2))
     assert [entry.value for entry in left_in(session.segment).batches] == list(map(data_checksum, batches))
 
 

@@ -62,6 +62,7 @@ _WRAPPERS = (
     "keepstep.patching.",
     "keepstep.transparent.loaders.discovery.",
     "keepstep.transparent.process.executor_tasks.",
+    "keepstep.transparent.step_values.",
 )
 _TIMER = "Timer.run"
 _EVENT_LOOP = "BaseEventLoop.run_forever"

@@ -7,11 +7,12 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from keepstep.transparent.collectives.groups import LoggedGroup
-from keepstep.transparent.loaders import positions
+from keepstep.transparent.loaders import discovery, positions
 from keepstep.transparent.loaders.positions import END, NEW_ITERATION, PositionLog, entry_of, repeat_entries
 from tests.unit.transparent.snapshot.running import ENVIRONMENT
 
@@ -231,3 +232,18 @@ def test_checksums_show_where_a_loaded_state_stands(given, rest):
 
 def test_end_of_an_epoch_alone_proves_nothing():
     assert not repeat_entries([entry_of("a"), END, NEW_ITERATION], None, lambda: iter(""))
+
+
+def test_iterator_that_cannot_be_patched_keeps_its_length():
+    class Sized:
+        __slots__ = ()
+
+        def __next__(self):
+            raise StopIteration
+
+        def __len__(self):
+            return 7
+
+    prefetcher = mock.Mock(is_blind=False)
+    assert len(discovery._note_iteration(prefetcher, Sized())) == 7
+    assert prefetcher.is_blind
