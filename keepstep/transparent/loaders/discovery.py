@@ -28,6 +28,7 @@ from keepstep.transparent.loaders.positions import (
     END,
     NEW_ITERATION,
     UNSEEN,
+    MethodCalls,
     SavedPosition,
     StoredLog,
     entry_of,
@@ -70,7 +71,9 @@ _being_built: set[int] = set()  # the addresses of the objects of the running re
 def install() -> None:
     """Watch the threads that this process starts."""
     if not isinstance(threads.HelperThreads.loaders, _Loaders):
-        declare_types(Treatment.SCRIPT_STATE, *map(type_name, (RelayIterator, SavedPosition, StoredLog)))
+        declare_types(
+            Treatment.SCRIPT_STATE, *map(type_name, (MethodCalls, RelayIterator, SavedPosition, StoredLog))
+        )
         torch_patches.assign(threads.HelperThreads, "loaders", _Loaders())
         torch_patches.method(threading.Thread, "start", _start_thread)
         torch_patches.method(torch.optim.Optimizer, "profile_hook_step", _on_first_optimizer)
@@ -265,15 +268,33 @@ def _patch(cls: type) -> None:
         is_patchable = type(method) is FunctionType or (name == "__setattr__" and methods_of(cls))
         only_returns_self = name == "__iter__" and is_patchable and not method.__code__.co_names
         if is_patchable and not only_returns_self and method not in REPLACED_METHODS:
-            _patch_method(cls, name)
+            _patch_method(cls, name, _observe)
 
 
-def _patch_method(cls: Any, name: str) -> None:
+@per_class
+def _patch_other_methods(cls: type) -> None:
+    """Any public method, such as `skip`, may move a loader."""
+    for name in dir(cls):
+        method = class_attribute(cls, name)
+        if not name.startswith("_") and type(method) is FunctionType and method not in REPLACED_METHODS:
+            _patch_method(cls, name, _note_call)
+
+
+def _note_call(loader: Any, name: str, call: functools.partial[Any]) -> Any:
+    prefetcher = _prefetchers.get(id(loader))
+    if prefetcher is not None and _owner_of_thread() is None:
+        prefetcher.resume()
+        # If the method takes a batch or loads a state, this is not the end of the log.
+        prefetcher.log.note_call(name)
+    return call()
+
+
+def _patch_method(cls: Any, name: str, observe: Callable[[Any, str, functools.partial[Any]], Any]) -> None:
     own = namespace_of(cls).get(name)
 
     def observed(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         method = getattr(super(cls, self), name) if own is None else own.__get__(self)
-        return _observe(self, name, functools.partial(method, *args, **kwargs))
+        return observe(self, name, functools.partial(method, *args, **kwargs))
 
     REPLACED_METHODS[observed] = own
     torch_patches.assign(cls, name, observed)
@@ -442,6 +463,7 @@ class _Loaders(threads.LoaderThreads):
         for prefetcher in filter(_is_ruled, _all()):
             if id(loader := prefetcher.loader()) in _prefetchers:  # or an earlier one has absorbed it
                 _find_parts(prefetcher)
+                _patch_other_methods(type(loader))
                 prefetcher.note_commit()
                 objects += [loader, prefetcher.iterator(), *prefetcher.parts.values()]
         return objects

@@ -41,11 +41,20 @@ class SavedPosition(NamedTuple):
     is_given: bool
 
 
+class MethodCalls(NamedTuple):
+    """The numbers of entries before the script's last two calls of a method, which a restore does not repeat."""
+
+    previous: int
+    last: int
+
+
 class StoredLog(NamedTuple):
     """A `PositionLog` in a snapshot. It depends on timing, and drills do not compare Keepstep's types."""
 
     positions: tuple[SavedPosition, ...]
     entries: bytes
+    calls: dict[str, MethodCalls]
+    epochs: dict[str, int]
 
 
 class _Probe(NamedTuple):
@@ -65,6 +74,7 @@ class PositionLog:
 
     Attributes:
         count: The number of all entries so far. Those before a position are dropped with the one before it.
+        epochs: The last argument of `set_epoch`, by the attribute that has this method. "" is the loader itself.
         has_jumped: The loader was changed otherwise than by taking a batch, so earlier positions may not lead here.
         steps: The commit points since the last save.
         failure: Why the last save has failed, or None.
@@ -74,6 +84,8 @@ class PositionLog:
     def __init__(self, count: int = 0, stored: StoredLog | None = None) -> None:
         self.count = count
         self.positions = list(stored.positions) if stored else []
+        self.epochs = dict(stored.epochs) if stored else {}
+        self._calls = dict(stored.calls) if stored else {}
         self.has_jumped = False
         self.steps = 0
         self.failure: str | None = None
@@ -87,7 +99,22 @@ class PositionLog:
         self._rationed_steps = 0
 
     def stored(self) -> StoredLog:
-        return StoredLog(tuple(self.positions), self._entries.tobytes())
+        return StoredLog(tuple(self.positions), self._entries.tobytes(), dict(self._calls), dict(self.epochs))
+
+    def note_call(self, method: str) -> None:
+        last = self._calls[method].last if method in self._calls else -1
+        if last != self.count:
+            self._calls[method] = MethodCalls(previous=last, last=self.count)
+
+    def unchecked_call(self, repeated_from: int) -> str | None:
+        """Return a method that was called after the last entry, and may have moved the loader.
+
+        One that was also called among the entries after `repeated_from` has not, since those have repeated without it.
+        """
+        for method, calls in self._calls.items():
+            if calls.last == self.count and calls.previous <= repeated_from:
+                return method
+        return None
 
     def add(self, entry: int) -> None:
         if not self.positions and len(self._entries) >= MAX_EARLY_ENTRIES:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -37,6 +38,17 @@ substitutes: dict[int, Iterator[Any]] = {}
 @per_class
 def methods_of(cls: type) -> PositionMethods | None:
     return next((pair for pair in METHODS if all(class_attribute(cls, name) for name in pair)), None)
+
+
+def _read_epochs(loader: object) -> dict[str, int]:
+    """By PyTorch's convention, the script calls `set_epoch` of the loader or its sampler, and no state holds that."""
+    epochs = {}
+    for name, holder in {"": loader, **namespace_of(loader)}.items():
+        if class_attribute(type(holder), "set_epoch"):
+            attributes = namespace_of(holder)
+            if type(epoch := attributes.get("epoch", attributes.get("_epoch"))) is int:
+                epochs[name] = epoch
+    return epochs
 
 
 class RelayIterator:
@@ -129,6 +141,7 @@ class Prefetcher:
         if not self.log.positions:
             self.save_if_due()
         if self._restored is None:
+            self.log.epochs = _read_epochs(self.loader())
             with self.entering():
                 self.log.note_commit(getattr(self.loader(), self.methods.save), may_fill)
 
@@ -211,16 +224,17 @@ class Prefetcher:
         self._assign(settings)
         with contextlib.suppress(Exception):
             if self._reads_on(log, state):
-                return None
+                return _lost_call(log, self.log.count)
         checkable = [saved for saved in reversed(log.positions) if saved.is_given or log.batches_after(saved)]
         checkable.sort(key=lambda saved: len(log.batches_after(saved)) < CONVINCING_BATCHES)
+        # Some loaders advance the epochs themselves, so setting them is the second choice.
+        epoch_choices: list[dict[str, int]] = [{}, log.epochs] if log.epochs else [{}]
         # Most loaders apply a state in their next `__iter__`, but some start again there.
-        for iterates_first in (False, True):
-            for position in checkable:
-                with contextlib.suppress(Exception):
-                    if self._repeat(log, position, settings, iterates_first=iterates_first):
-                        return None
-        self._repeat(log, log.positions[-1], settings, iterates_first=False)
+        for iterates_first, epochs, position in itertools.product((False, True), epoch_choices, checkable):
+            with contextlib.suppress(Exception):
+                if self._repeat(log, position, settings, epochs, iterates_first=iterates_first):
+                    return _lost_call(log, position.count_before)
+        self._repeat(log, log.positions[-1], settings, {}, iterates_first=False)
         if not checkable:
             return "it had given no batch by which its saved position could be checked"
         return (
@@ -245,7 +259,13 @@ class Prefetcher:
         return any(own.pieces == oldest.pieces for own in self.log.positions)
 
     def _repeat(
-        self, log: PositionLog, position: SavedPosition, settings: dict[str, object], *, iterates_first: bool
+        self,
+        log: PositionLog,
+        position: SavedPosition,
+        settings: dict[str, object],
+        epochs: dict[str, int],
+        *,
+        iterates_first: bool,
     ) -> bool:
         iterator = None
         if position.is_given and not iterates_first:
@@ -253,10 +273,12 @@ class Prefetcher:
         elif type(relay := self.iterator()) is RelayIterator:
             relay.source = iter(())  # now, or a generator's clean-up could stop the threads that start next
         self._assign(settings)
+        self._set_epochs(epochs)
         if iterates_first:
             iterator = self._iterate()
         getattr(self.loader(), self.methods.load)(unpack(b"".join(position.pieces)))
         self._assign(settings)
+        self._set_epochs(epochs)
         entries = log.entries_after(position)
         if not entries and iterator is None and self.iterator() is not None:
             self._iterate()
@@ -280,3 +302,13 @@ class Prefetcher:
     def _assign(self, settings: dict[str, object]) -> None:
         for name, value in settings.items():
             setattr(self.loader(), name, value)
+
+    def _set_epochs(self, epochs: dict[str, int]) -> None:
+        loader = self.loader()
+        for name, epoch in epochs.items() - _read_epochs(loader).items():
+            (getattr(loader, name) if name else loader).set_epoch(epoch)
+
+
+def _lost_call(log: PositionLog, repeated_from: int) -> str | None:
+    method = log.unchecked_call(repeated_from)
+    return method and f"the script has called its {method}() since the last batch, which may have moved it"

@@ -45,6 +45,9 @@ class Counting:
 
     next_batch = __next__
 
+    def progress(self):
+        return self.state["taken"]
+
 
 class Ahead(Counting):
     def state_dict(self):
@@ -161,6 +164,24 @@ class Epochs:
 
     def __iter__(self):
         yield from iter(self._begin().get, None)
+
+
+class Sampled(Epochs):
+    _epoch = 0
+
+    def __init__(self, sampler):
+        super().__init__()
+        del self.epoch
+        self.sampler = sampler
+
+    def set_epoch(self, epoch):
+        self._epoch = epoch
+
+    def _rows(self, first):
+        order = list(self.sampler)
+        for self._read in range(first, len(order)):
+            yield 100 * self._epoch + order[self._read]
+        self._read = 0
 
 
 class Reader:

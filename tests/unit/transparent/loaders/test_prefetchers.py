@@ -47,7 +47,17 @@ for step in range(20):
 """
 OWN_DRAW = "torch.rand(1, generator=torch.Generator().manual_seed(n))"
 ANEW = "for epoch in range(3):\n for _, batch in zip(range(9), Counting({})): commit(batch)"
+SET_EPOCH = """
+loader = Sampled(torch.utils.data.DistributedSampler(range(20), 1, 0))
+for epoch in range(3):
+    {}.set_epoch(epoch)
+    for batch in loader: commit(batch)
+"""
+CALLS = "loader = Counting()\nfor step in range(30): commit((next(loader), {}))"
 EXACT = {
+    "sampler's epoch": (SET_EPOCH.format("loader.sampler"), [19, 20, 30, 45]),
+    "private epoch": (SET_EPOCH.format("loader"), [30]),
+    "method that only reads": (CALLS.format("loader.progress()"), [20]),
     "live state": ("loader = Counting(Slotted)" + ZIPPED, [0, 70]),
     "state that is ahead": ("loader = Ahead()" + STEPS, [0, 2, 32, 33, 36, 70]),
     "iteration that rewinds": ("loader = Rewinding()" + ZIPPED, [1, 40]),
@@ -66,6 +76,7 @@ EXACT = {
     "torchdata": (NODES + EPOCHS, [0, 20, 44, 45, 100]),
 }
 INEXACT = {
+    "called its next_batch()": (CALLS.format("step == 20 and loader.next_batch()"), [20]),
     "came out differently": ("loader = Forgetful()" + STEPS, [40]),
     "leaves out its attribute tokens": ("loader = Tallying()" + STEPS, [40]),
     "global random number generator": ("loader = Counting(lambda _: random.random())" + STEPS, [40]),
