@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path, PurePath
 
 from keepstep.inputs.cache_paths import is_cache
-from keepstep.transparent.checkpointing.identity import ScriptIdentity
+from keepstep.transparent.checkpointing.identity import ScriptIdentity, newly_named_files
 from keepstep.transparent.journal.written_inputs import mark_of
 from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.history import History, agent_start_ns, name_key, path_key
@@ -49,10 +49,11 @@ class InputComparison:
             path for path in added if not applies and name_key(path, self._directory) in before.missed
         ]
         self._own_names: set[str] = set()
-        self._named: list[str] = []  # by new arguments
+        self._named: list[str] = []  # by new arguments, or by a generated script
         if applies:
             words = [word for word in invocation.command[3:] if self._is_new(word)]
             self._named = list(filter(os.path.exists, map(self._path, setup_inputs.named_paths(words))))
+            self._named += newly_named_files(saved, self._path(invocation.command[2]))
             visible += [*added, *self._named]
         real = [PurePath(os.path.realpath(path)) for path in visible]
         self.history = dataclasses.replace(

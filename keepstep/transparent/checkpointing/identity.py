@@ -13,6 +13,7 @@ import hashlib
 import json
 import os
 import platform
+import re
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
@@ -267,6 +268,19 @@ def _completed(
     now = setup_inputs.named_configuration(arguments, directory)
     unchanged = {name: digest for name, digest in observed.configuration.items() if now.get(name) == digest}
     return replace(observed, configuration=unchanged, inputs=inputs.decode())
+
+
+def newly_named_files(saved: ScriptIdentity, script: str) -> list[str]:
+    """Return the files beside the script whose absolute paths it spells out, unlike the saved script.
+
+    A launcher that generates the script passes its settings in such a file, in place of arguments.
+    """
+    old = next((_unpacked(packed) for name, packed in saved.texts.values() if name == saved.entry), None)
+    if old is None:
+        return []
+    quoted = re.compile(b"['\"](" + re.escape(os.fsencode(os.path.dirname(script))) + b"/[^/'\"]+)['\"]")
+    added = set(quoted.findall(_read(script) or b"")) - set(quoted.findall(old))
+    return sorted(os.fsdecode(path) for path in added if os.path.isfile(path))
 
 
 def explain(changes: list[IdentityChange]) -> str:

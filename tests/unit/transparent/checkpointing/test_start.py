@@ -19,6 +19,7 @@ from keepstep.transparent.checkpointing.identity import (
     IdentityObserver,
     ScriptIdentity,
     explain,
+    newly_named_files,
 )
 from keepstep.transparent.process.launch import Invocation
 
@@ -116,6 +117,14 @@ def test_renamed_script_is_judged_by_its_contents(
     assert (not observer.changes(saved)) == resumes
     assert (not observer.changes(saved, with_changes=True)) == resumes_with_flag
     assert [edit.new.text.decode() for edit in observer.edits(saved).values()] == [new] * (old != new)
+
+
+def test_only_files_that_the_saved_script_did_not_name_are_new_inputs(project: Path) -> None:
+    old = f"load('{project}/out.json')"
+    (project / "train.py").write_text(old)
+    saved = observe(project).identity()
+    (project / "new.py").write_text(f"{old}; load('{project}/run.yaml', '{project}/.', '{project}/absent')")
+    assert newly_named_files(saved, f"{project}/new.py") == [f"{project}/run.yaml"]
 
 
 def test_renamed_script_hides_no_other_change(project: Path) -> None:
