@@ -37,6 +37,8 @@ def live_status(
     spares = [_row(item, None, item.get("readiness") or "starting", over) for item in snapshot["spares"]]
     waiting = snapshot.get("waiting")
     shown_wait = waiting or snapshot.get("awaited")
+    # When all ranks restart, none has a step until it has been restored.
+    recovered_step = snapshot["published"] if snapshot["state"] in ("recovering", "rehearsing") else 0
     return {
         "job": snapshot["job"],
         "mode": mode,
@@ -47,7 +49,7 @@ def live_status(
         "size_range": snapshot.get("size_range"),
         "generation": snapshot["generation"],
         # Ignore replacements that have no state yet, so that the job's step does not drop to 0.
-        "step": min((item["step"] for item in rank_rows if item["step"]), default=0),
+        "step": min((item["step"] for item in rank_rows if item["step"]), default=recovered_step),
         "published": snapshot["published"],
         "workers": rank_rows + spares,
         **({"workers_not_shown": hidden} if (hidden := snapshot.get("ranks_not_shown")) else {}),

@@ -238,6 +238,14 @@ def test_ranks_are_not_shown_as_training_during_a_recovery() -> None:
     assert activities() == ["waiting", "restoring"]
 
 
+def test_job_keeps_its_step_while_no_rank_has_state() -> None:
+    job = training()
+    kill_rank(job, 1)
+    snapshot = job.machine.snapshot() | {"published": 5}
+    snapshot["ranks"] = [rank | {"step": 0} for rank in snapshot["ranks"]]
+    assert live_status(snapshot, IncidentIndex(), mode="run", started_s=0.0)["step"] == 5
+
+
 def test_an_error_after_the_state_has_arrived_is_the_scripts() -> None:
     job = training()
     kill_rank(job, 1)
