@@ -164,6 +164,13 @@ class _Snapshot:
         )
         self.table[key] = node._replace(children=[None, *node.children[1:_SOURCE], [-key]])
 
+    def normalize_exception(self, key: int) -> None:
+        """A generator that handles no exception has an empty field, or None once any callee has handled one."""
+        node = self.table[key]
+        code, exception, *slots = node.children
+        if type(exception) is list and self.table[exception[0]].kind == "marker":
+            self.table[key] = node._replace(children=[code, None, *slots])
+
     def wrap_around(self, key: int) -> None:
         """Move an `itertools.cycle` from the end of a lap to the start of the next."""
         state, source = self.table[key].children[_STATE], self.table[key].children[-1]
@@ -239,6 +246,8 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
             side.table[key] = node._replace(meta=None)
         elif node.kind == "array" and node.meta[0] == "stored":
             side.table[key] = node._replace(meta=node.meta[:4])
+        elif node.kind == "generator" and node.children:
+            side.normalize_exception(key)
 
 
 def _pooled_form(side: _Snapshot, node: HeapNode) -> object:

@@ -130,3 +130,20 @@ def test_only_integers_that_the_process_has_read_from_itself_are_its_own():
     values.close()
     assert all(values.explains(4096, value) for value in own)
     assert not any(values.explains(4096, value) for value in (0, 1, 2, 16, 1000, 123_456_789))
+
+
+def looked_up(cache):
+    try:
+        return cache["key"]
+    except KeyError:
+        return 1
+
+
+def lookups(caches):
+    yield looked_up(caches.pop())
+
+
+def test_exception_that_a_generators_callee_has_handled_is_no_difference():
+    after_hit = advanced(lookups([{"key": 1}]), 1)
+    after_miss = advanced(lookups([{}]), 1)
+    assert differences(after_hit, after_miss) == []
