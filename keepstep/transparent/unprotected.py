@@ -13,7 +13,7 @@ import torch
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent import backward_loss, sandbox
-from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders import discovery, scope
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.tensors.serving import interception
 from keepstep.worker.groups.store import AgentStore
@@ -95,7 +95,13 @@ def remove_hooks() -> None:
     """Stop watching the script. It makes no call to CUDA, so any thread may call it, also during a graph's capture."""
     scope.is_recording = False
     backward_loss.recorder.reads_gpus = False
-    release_all(interception.uninstall, tasks.uninstall, sandbox.stop_recording, input_recorder.stop)
+    release_all(
+        interception.uninstall,
+        tasks.uninstall,
+        sandbox.stop_recording,
+        input_recorder.stop,
+        discovery.stop_searching,
+    )
 
 
 @functools.cache

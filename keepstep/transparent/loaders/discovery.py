@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.cells import SCALARS
@@ -62,6 +63,7 @@ _ROLE = "role in a prefetching loader"  # the key by which a snapshot's nodes of
 _THREAD_CLASS = re.compile("Thread|Prefetch|Background")
 
 _prefetchers: dict[int, Prefetcher] = {}  # by the loader's address
+_search_patches = Patches()
 _ruled_classes: set[str] = set()
 _copied_classes: set[str] = set()  # the snapshot that a warm-up heads for holds their insides
 _captured_sites: set[int | None] = set()
@@ -75,8 +77,14 @@ def install() -> None:
             Treatment.SCRIPT_STATE, *map(type_name, (MethodCalls, RelayIterator, SavedPosition, StoredLog))
         )
         torch_patches.assign(threads.HelperThreads, "loaders", _Loaders())
-        torch_patches.method(threading.Thread, "start", _start_thread)
-        torch_patches.method(torch.optim.Optimizer, "profile_hook_step", _on_first_optimizer)
+        torch_patches.on_remove(stop_searching)
+        _search_patches.method(threading.Thread, "start", _start_thread)
+        _search_patches.method(torch.optim.Optimizer, "profile_hook_step", _on_first_optimizer)
+
+
+def stop_searching() -> None:
+    """Look for no further loaders. Known ones keep their patches, through which a restored iterator works."""
+    _search_patches.remove()
 
 
 def _on_first_optimizer(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
