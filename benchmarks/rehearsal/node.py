@@ -31,7 +31,8 @@ from keepstep.transparent.collectives import watcher
 from keepstep.transparent.tensors import peers
 from keepstep.wire import codec
 from keepstep.wire.signals import STACKS_SIGNAL
-from keepstep.worker.process import agent_client, stop_signal
+from keepstep.worker.process import stop_signal
+from keepstep.worker.process.connections import agent_client
 from keepstep.worker.session.recovery import recovery_steps
 
 # A thread that waits for the GIL wakes at this interval, and there are thousands.

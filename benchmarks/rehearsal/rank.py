@@ -39,7 +39,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.wire.messages import DumpStacks, Fetched, ReplayLogStored
 from keepstep.worker.groups.backend_names import DEFAULT_GROUP_TIMEOUT_S, NcclRequest
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.session.progress import LoopProgress

@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.cli.output import echo, echo_json, warn
 from keepstep.client.job import WATCH_INTERVAL_S, Job, RequestFailed, find_incident, rows_by_rank, status_of
-from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
+from keepstep.core.state.protection.rehearsal import RehearsalStage, describe_rehearsal
 from keepstep.exit_codes import EXIT_FAILED, EXIT_INCONCLUSIVE, EXIT_TEMPFAIL
 
 POLL_S = 0.1

@@ -1,7 +1,7 @@
 """`SegmentHistory`: finds the recurring long step segments of a rank, such as rollouts, and predicts the next one.
 
 A drill proves nothing about code that it does not run, and two arbitrary steps seldom include a rollout. So each rank
-reports its long segments, and `core.state.segment_coverage` decides which of them a drill must repeat.
+reports its long segments, and `core.state.protection.segment_coverage` decides which of them a drill must repeat.
 
 Long segments are told apart by their kind. That is a number which means the same in every process and in the ledger:
 twice the number of doublings from `MIN_LONG_S` to the duration, plus one if there were more collectives than usual.

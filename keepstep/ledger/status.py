@@ -17,9 +17,9 @@ from keepstep import clock
 from keepstep.core.overhead import with_added_time
 from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
-from keepstep.core.state.rehearsal import Rehearsal
-from keepstep.core.state.spares import UNAVAILABLE
-from keepstep.core.state.verification import Verification
+from keepstep.core.state.protection.rehearsal import Rehearsal
+from keepstep.core.state.protection.verification import Verification
+from keepstep.core.state.scheduling.spares import UNAVAILABLE
 from keepstep.ledger.exclusions import ExclusionRecord
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import LedgerEntry

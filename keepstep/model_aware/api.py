@@ -37,9 +37,10 @@ from keepstep.model_aware.unregistered.watch import watch_unregistered
 from keepstep.model_aware.validation.update_inputs import track_schedulers
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import devices, input_recorder, mode, output, priority
-from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process import devices, mode, output, priority
+from keepstep.worker.process.connections.agent_client import Identity
+from keepstep.worker.process.errors.error_origin import at_script_line
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.self_test import MODEL_AWARE_PART, NCCL_PART, why_self_test_fails
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, why_unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP

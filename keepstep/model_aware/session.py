@@ -17,8 +17,8 @@ from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.state.registry import Protected
 from keepstep.patching.pytorch import torch_patches
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.error_origin import describe_setup_failure
+from keepstep.worker.process.connections.agent_client import Identity
+from keepstep.worker.process.errors.error_origin import describe_setup_failure
 from keepstep.worker.session.recovery.recovery_steps import connect_group
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.startup.group_setup import group_setup

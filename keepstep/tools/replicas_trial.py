@@ -12,7 +12,7 @@ from keepstep.config.script_check import check_script
 from keepstep.core.job.protection.mirrors import mirror_helps
 from keepstep.core.job.protection.replica_rules import ABOUT, table_with_summary
 from keepstep.core.replicas.table import Holder, ReplicaTable
-from keepstep.core.state.mirrors import MirrorState
+from keepstep.core.state.protection.mirrors import MirrorState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob

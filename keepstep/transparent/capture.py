@@ -30,8 +30,8 @@ from keepstep.transparent.snapshot.images.image import without_data
 from keepstep.transparent.snapshot.interpreter.stack import Stack
 from keepstep.transparent.tensors import NoReplica, TensorState
 from keepstep.transparent.tensors.optim import traits
-from keepstep.worker.process import input_recorder
 from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.tensors import generators
 
 MAX_WAYPOINTS = 64

@@ -12,7 +12,7 @@ from typing import Any
 from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerMachineEvent
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.transparent import sandbox
-from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.session.session import Session
 
 EXIT_WAIT_S, _POLL_S = 5.0, 0.01

@@ -30,7 +30,7 @@ from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.storages import pages
 from keepstep.wire.memory.shared_memory import Phase
-from keepstep.worker.process.error_classifier import shorten_error
+from keepstep.worker.process.errors.error_classifier import shorten_error
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.session.watchers.nan_watch import NanCheck, readable_values

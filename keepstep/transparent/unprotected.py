@@ -13,11 +13,12 @@ import torch
 
 from keepstep.patching.patches import Patches
 from keepstep.transparent import backward_loss, sandbox
-from keepstep.transparent.loaders import discovery, scope
+from keepstep.transparent.loaders import scope
+from keepstep.transparent.loaders.prefetching import discovery
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.tensors.serving import interception
 from keepstep.worker.groups.store import AgentStore
-from keepstep.worker.process import input_recorder
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.store_errors import StoreErrorGuard
 

@@ -44,7 +44,7 @@ from keepstep.transparent.tensors import TensorState
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output
-from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.process.devices import gpu_of, has_current_context, shown_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress

@@ -17,10 +17,10 @@ import socket
 import sys
 
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
-from keepstep.worker.process import input_recorder
 from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 from keepstep.worker.process.forking import report, serve
 from keepstep.worker.process.heap import freeze_inherited
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.process.local_rank import cuda_driver_is_initialized
 from keepstep.worker.process.script_runner import run, set_proc_cmdline
 from keepstep.worker.session.rank_environment import guard_rank_variables, recording_rank_reads

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.tools.doctor.gpu_runs import CHECKS
+from keepstep.tools.doctor.gpu.gpu_runs import CHECKS
 from tests.cuda.lane import Lane
 from tests.integration.slurm import missing, slurm
 from tests.schedulers.slurm.submitted import ENDED, Submitted
@@ -33,7 +33,7 @@ RELEASED_CHECKS = (
 )
 WITH_STUCK_GPU = """
 from keepstep.cli.main import main
-from keepstep.tools.doctor import gpu_runs
+from keepstep.tools.doctor.gpu import gpu_runs
 gpu_runs.WORKLOAD = "tests.cuda.scripts.stuck_doctor_workload"
 main()
 """

@@ -17,7 +17,7 @@ from keepstep.core.job import startup
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy
-from keepstep.core.state.migrations import POLICY
+from keepstep.core.state.scheduling.migrations import POLICY
 from keepstep.sim.cluster.cluster import Cluster
 from keepstep.sim.cluster.scenario import generate_scenario
 from keepstep.sim.invariants import Violation

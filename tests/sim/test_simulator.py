@@ -15,8 +15,8 @@ import pytest
 from keepstep.core.actions import Announce, Persist
 from keepstep.core.events import AgentJoined, FailureReported
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.state.backfill import BackfillQueue
-from keepstep.core.state.migrations import MigrationStage
+from keepstep.core.state.scheduling.backfill import BackfillQueue
+from keepstep.core.state.scheduling.migrations import MigrationStage
 from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster.cluster import Cluster

@@ -32,7 +32,9 @@ def test_package_is_imported_from_the_new_environment(newest: Installation) -> N
 
 
 def test_gpu_test_workload_is_installed(newest: Installation) -> None:
-    module = newest.run("python -c 'from keepstep.tools.doctor import gpu_runs; print(gpu_runs.WORKLOAD)'")
+    module = newest.run(
+        "python -c 'from keepstep.tools.doctor.gpu import gpu_runs; print(gpu_runs.WORKLOAD)'"
+    )
     assert "--state-mb" in newest.run(f"python -m {module.strip()} --help")
 
 

@@ -1,6 +1,6 @@
 """Detects a fatal signal when a worker's liveness socket closes, long before the kernel reports the exit.
 
-The worker's side is `keepstep.worker.process.liveness`.
+The worker's side is `keepstep.worker.process.connections.liveness`.
 """
 
 from __future__ import annotations

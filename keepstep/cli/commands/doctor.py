@@ -76,7 +76,7 @@ def _test_gpus(log_dir: Path, state_mb: int, time_limit: str, as_json: bool) -> 
     from keepstep.config.parsers import positive_duration
     from keepstep.errors import UsageError
     from keepstep.tools.doctor.checks import json_report
-    from keepstep.tools.doctor.gpu import run_gpu_test
+    from keepstep.tools.doctor.gpu.command import run_gpu_test
 
     try:
         limit_s = positive_duration(time_limit)

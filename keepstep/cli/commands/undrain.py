@@ -25,7 +25,7 @@ def undrain(
     This also lifts its exclusion for other jobs, and works while no job is running.
     """
     from keepstep.client.job import request
-    from keepstep.core.state.exclusions import machine_of
+    from keepstep.core.state.scheduling.exclusions import machine_of
 
     try:
         request(find_job(None, run, join, token_file), "/api/undrains", {"node": node})

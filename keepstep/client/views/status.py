@@ -20,8 +20,8 @@ from keepstep.core.origin import (
     slurm_resume_advice,
 )
 from keepstep.core.overhead import format_overhead, with_added_time
-from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
-from keepstep.core.state.spares import UNAVAILABLE
+from keepstep.core.state.protection.rehearsal import RehearsalStage, describe_rehearsal
+from keepstep.core.state.scheduling.spares import UNAVAILABLE
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import labeled_phases
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.core.accounting.classify import FailureRecord
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
-from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY
+from keepstep.core.state.scheduling.migrations import DRAIN_PREFIX, POLICY
 
 REPEAT_S = 24 * 3600.0
 _KILLED = re.compile(r" was declared lost: (.*) at step \d+ \(generation \d+\)$")  # by the policy

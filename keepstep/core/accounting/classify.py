@@ -35,7 +35,7 @@ from keepstep.core.state.incident import (
     loss_is_upper_bound,
 )
 from keepstep.core.state.lifecycle import STOPPED_BECAUSE
-from keepstep.core.state.migrations import POLICY
+from keepstep.core.state.scheduling.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)

@@ -16,19 +16,19 @@ from keepstep.core.job.launch.fallback import forget_protected_start
 from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.job.scheduling.probation import apply_probation, clear_probation
 from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.checkpoints import LastSave
-from keepstep.core.state.exclusions import EXCLUSION
 from keepstep.core.state.generations import generation_from_body
-from keepstep.core.state.gpus import GpuLayout
 from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
-from keepstep.core.state.mirrors import MirrorLocality
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
-from keepstep.core.state.rehearsal import Rehearsal
-from keepstep.core.state.script_restarts import ScriptRestarts
+from keepstep.core.state.protection.mirrors import MirrorLocality
+from keepstep.core.state.protection.rehearsal import Rehearsal
+from keepstep.core.state.protection.script_restarts import ScriptRestarts
+from keepstep.core.state.scheduling.backfill import backfill_from_body
+from keepstep.core.state.scheduling.exclusions import EXCLUSION
+from keepstep.core.state.scheduling.gpus import GpuLayout
+from keepstep.core.state.scheduling.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.state.suspicions import GivenUpNode
 
 

@@ -19,7 +19,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.nodes import AgentConnectionState, NodeState
-from keepstep.core.state.spares import UNAVAILABLE
+from keepstep.core.state.scheduling.spares import UNAVAILABLE
 
 
 def job_phase(state: JobState) -> str:

@@ -36,11 +36,8 @@ from keepstep.core.state.attempts import (
     StallHistory,
     StorageOutage,
 )
-from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
-from keepstep.core.state.exclusions import Exclusions, machine_of
-from keepstep.core.state.gpus import GpuUse
 from keepstep.core.state.incident import (
     ITEM_NOTE,
     MAX_REPEATED_ITEMS,
@@ -54,19 +51,27 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, STEPS_UNKNOWN, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.lifecycle import FINISHED, FinishState, JobPhase, Lifecycle, PendingExit
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
-from keepstep.core.state.migrations import Migrations
-from keepstep.core.state.mirrors import Mirrors
-from keepstep.core.state.node_groups import NodeGroups
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeHealth, NodeState
-from keepstep.core.state.preemptions import Preemptions
-from keepstep.core.state.protection import ProtectionState
+from keepstep.core.state.protection.mirrors import Mirrors
+from keepstep.core.state.protection.ranks import ProtectionState
+from keepstep.core.state.protection.rehearsal import (
+    Rehearsal,
+    RehearsalStage,
+    describe_rehearsal,
+    judge_rehearsal,
+)
+from keepstep.core.state.protection.script_restarts import ScriptRestarts
+from keepstep.core.state.protection.verification import Verification
 from keepstep.core.state.recovery import ProgressState, RecoveryState, Restarts
-from keepstep.core.state.rehearsal import Rehearsal, RehearsalStage, describe_rehearsal, judge_rehearsal
 from keepstep.core.state.resizing import ResizeState
-from keepstep.core.state.script_restarts import ScriptRestarts
-from keepstep.core.state.spares import SparePool
+from keepstep.core.state.scheduling.backfill import BackfillQueue
+from keepstep.core.state.scheduling.exclusions import Exclusions, machine_of
+from keepstep.core.state.scheduling.gpus import GpuUse
+from keepstep.core.state.scheduling.migrations import Migrations
+from keepstep.core.state.scheduling.node_groups import NodeGroups
+from keepstep.core.state.scheduling.preemptions import Preemptions
+from keepstep.core.state.scheduling.spares import SparePool
 from keepstep.core.state.suspicions import Suspicions
-from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_UNPROTECTED
 

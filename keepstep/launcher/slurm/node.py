@@ -19,8 +19,8 @@ from pathlib import Path
 from keepstep import clock
 from keepstep.client.job import request
 from keepstep.core.events import SIGNAL_TEXT_FIELDS
-from keepstep.core.state.exclusions import REPLACEMENT_INFIX
 from keepstep.core.state.nodes import NODE_RANK_LABEL
+from keepstep.core.state.scheduling.exclusions import REPLACEMENT_INFIX
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.console import Terminal

@@ -20,8 +20,8 @@ from keepstep.model_aware.loaders.epoch_split import EpochResize
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.diverged import Diverged
 from keepstep.model_aware.state.registry import Protected
-from keepstep.worker.process import input_recorder
-from keepstep.worker.process.setup_inputs import SetupInputs
+from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.inputs.setup_inputs import SetupInputs
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.generators import is_generator
 

@@ -40,7 +40,8 @@ from keepstep.model_aware.step import Step
 from keepstep.model_aware.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import error_classifier, overhead
+from keepstep.worker.process import overhead
+from keepstep.worker.process.errors import error_classifier
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery.recovery_steps import report_resumed

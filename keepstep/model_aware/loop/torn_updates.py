@@ -14,7 +14,7 @@ from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.session import IN_OPTIMIZER, ModelAwareSession, inside_optimizer_step
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.errors.error_origin import at_script_line
 
 
 class UpdateGuard:

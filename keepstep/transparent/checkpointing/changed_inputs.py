@@ -18,8 +18,8 @@ from keepstep.transparent.checkpointing.identity import ScriptIdentity, newly_na
 from keepstep.transparent.journal.written_inputs import mark_of
 from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.history import History, agent_start_ns, name_key, path_key
-from keepstep.worker.process import input_recorder, setup_inputs
-from keepstep.worker.process.setup_inputs import GENERATED, SetupInputs
+from keepstep.worker.process.inputs import input_recorder, setup_inputs
+from keepstep.worker.process.inputs.setup_inputs import GENERATED, SetupInputs
 
 _MAX_ENTRIES = 2000  # of each directory that is searched for new configuration files
 

@@ -26,7 +26,7 @@ from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.inputs.locations import is_secret
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.worker.process import setup_inputs
+from keepstep.worker.process.inputs import setup_inputs
 
 DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
 # The kinds of changes that the user can accept. The variable cannot accept CODE.

@@ -38,8 +38,8 @@ from keepstep.wire.messages import Fetch, Fetched
 from keepstep.wire.transport import framing
 from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.mirror.transport.client import MirrorClient, MirrorReader
-from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.peer_client import PeerDirectory
+from keepstep.worker.process.connections.agent_client import Identity
+from keepstep.worker.process.connections.peer_client import PeerDirectory
 from keepstep.worker.session.recovery.fetch import retry_lookup, with_chunks
 
 OFFERED_STEPS = 2  # the last committed step, and an attempt at the next

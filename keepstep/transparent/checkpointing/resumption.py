@@ -43,7 +43,7 @@ from keepstep.transparent.takeover.sequence import StateSource, leave_sandbox
 from keepstep.transparent.takeover.warmup import WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
-from keepstep.worker.process.setup_inputs import file_change
+from keepstep.worker.process.inputs.setup_inputs import file_change
 from keepstep.worker.tensors import serialization
 
 _MAX_LISTED_FILES = 40

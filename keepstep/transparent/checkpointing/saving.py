@@ -36,7 +36,8 @@ from keepstep.transparent.takeover.early_abort import EarlyAbort
 from keepstep.transparent.tensors.restoring.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.serving.served_state import ServedTensors
 from keepstep.wire.memory.shared_memory import Phase
-from keepstep.worker.process import input_recorder, stop_signal
+from keepstep.worker.process import stop_signal
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.session.recovery.fetch import fetch_record
 from keepstep.worker.tensors import serialization

@@ -16,7 +16,7 @@ from keepstep.transparent.collectives.tap import Tap
 from keepstep.worker.groups import fake_collectives
 from keepstep.worker.groups.call_forms import RawCall
 from keepstep.worker.groups.work import DoneWork, flattened
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.errors.error_origin import at_script_line
 
 
 class _FakedWork(DoneWork):

@@ -38,7 +38,7 @@ from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, NcclRequest
 from keepstep.worker.groups.work import BatchWork, DoneWork
-from keepstep.worker.process.error_origin import describe_setup_failure, is_internal
+from keepstep.worker.process.errors.error_origin import describe_setup_failure, is_internal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.startup.group_setup import group_setup
 

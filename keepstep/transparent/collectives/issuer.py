@@ -48,7 +48,7 @@ from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattene
 from keepstep.worker.process import overhead
 from keepstep.worker.process.cuda_graphs import is_capturing, note_captured_collective, relaxed_capture_mode
 from keepstep.worker.process.devices import has_current_context
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s

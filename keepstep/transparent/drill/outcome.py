@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import NoReturn
 
 from keepstep.core.events.verification import DrillOutcome
-from keepstep.worker.process.storage_errors import storage_error
+from keepstep.worker.process.errors.storage_errors import storage_error
 
 LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
 MAX_DETAIL = 1800  # characters; the controller keeps 2,000

@@ -43,8 +43,8 @@ from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.wire.messages import Welcome
 from keepstep.wire.transport.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
-from keepstep.worker.process.agent_client import AgentClient, Identity
-from keepstep.worker.process.storage_errors import storage_error
+from keepstep.worker.process.connections.agent_client import AgentClient, Identity
+from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.session.startup.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
 

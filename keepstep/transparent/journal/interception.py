@@ -42,7 +42,7 @@ from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.forked_children import ThreadLocal
-from keepstep.worker.process.setup_recorder import WRITE_FLAGS
+from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
 # Bytecode and locks do not depend on how often they are written, and trackers continue their own files.
 # Users keep output in folders such as `.cache` and `wandb` too, so a folder's name is not enough.

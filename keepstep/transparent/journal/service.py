@@ -23,8 +23,8 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.worker.process import input_recorder
 from keepstep.worker.process.heap import tracked_objects
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.recovery.recovery_steps import report_inexact
 from keepstep.worker.session.session import Session
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from keepstep.transparent.sandbox.history import path_key
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.worker.process.setup_inputs import SetupInputs
+from keepstep.worker.process.inputs.setup_inputs import SetupInputs
 
 
 def mark_of(checkpoints: Path, name: str) -> Path:

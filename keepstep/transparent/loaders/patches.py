@@ -12,9 +12,10 @@ from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from keepstep.patching.pytorch import torch_patches
-from keepstep.transparent.loaders import discovery, scope
+from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
+from keepstep.transparent.loaders.prefetching import discovery
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
 from keepstep.transparent.loaders.shared_values import SharedValue, SharedValueRule
 from keepstep.transparent.loaders.worker import is_known_loop

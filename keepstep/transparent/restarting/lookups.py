@@ -23,7 +23,7 @@ from keepstep.transparent.sandbox.inputs.start_checkpoints import (
     is_complete_file,
 )
 from keepstep.transparent.sandbox.originals import files, posix
-from keepstep.worker.process.setup_recorder import SetupListener, SetupRecorder
+from keepstep.worker.process.inputs.setup_recorder import SetupListener, SetupRecorder
 
 MAX_LOOKUPS = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200
@@ -43,7 +43,7 @@ _WRAPPERS = (
     "keepstep.transparent.journal.interception",
     "keepstep.transparent.restarting",
     "keepstep.transparent.sandbox.native",
-    "keepstep.worker.process.setup_recorder",
+    "keepstep.worker.process.inputs.setup_recorder",
 )
 
 

@@ -30,7 +30,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent.sandbox import kernel, syscalls
 from keepstep.transparent.sandbox.network import guard
 from keepstep.transparent.sandbox.view import View
-from keepstep.worker.process.setup_recorder import WRITE_FLAGS
+from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
 _PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER, _NEW_LISTENER = 38, 1, 8
 _LOAD, _JUMP_IF_EQUAL, _JUMP_IF_SET, _RETURN = 0x20, 0x15, 0x45, 0x06

@@ -20,7 +20,7 @@ from keepstep.patching.patches import Handler, Patches
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
-from keepstep.worker.process.setup_recorder import WRITE_FLAGS
+from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
 _METADATA = ("chmod", "chown", "utime", "setxattr", "removexattr")

@@ -18,7 +18,7 @@ from keepstep.inputs.cache_paths import is_cache
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.history import ANY_FILE, History, name_key, path_key
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.worker.process.setup_inputs import is_in_secrets, recorded_name
+from keepstep.worker.process.inputs.setup_inputs import is_in_secrets, recorded_name
 
 # Larger files from before the first commit point count as prepared data.
 SMALL_BYTES = 1 << 20

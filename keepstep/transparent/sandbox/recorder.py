@@ -20,7 +20,7 @@ from keepstep.transparent.sandbox.history import (
     name_key,
     path_key,
 )
-from keepstep.worker.process.setup_recorder import SetupListener, setup_recorder
+from keepstep.worker.process.inputs.setup_recorder import SetupListener, setup_recorder
 
 MAX_SCANNED_ENTRIES = 2000
 MAX_LOOKUPS_PER_DIRECTORY = 200  # of files that exist, and of those that do not

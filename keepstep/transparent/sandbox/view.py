@@ -21,7 +21,7 @@ from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.shadow import Shadow, ShadowEntry
-from keepstep.worker.process.setup_recorder import WRITE_FLAGS
+from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
 _MAX_CHECKED_ENTRIES = 1000
 

@@ -26,7 +26,8 @@ from keepstep.transparent.process import launch
 from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.restarting.service import restart_evidence
 from keepstep.transparent.startup import spare
-from keepstep.worker.process import input_recorder, script_runner
+from keepstep.worker.process import script_runner
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session import rank_environment
 from keepstep.worker.session.startup import spare_start
 

@@ -22,7 +22,7 @@ from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.memory.shared_memory import WorkerSegment
 from keepstep.worker.backup.connection import clear_eventfd
 from keepstep.worker.backup.link import BackupLink
-from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
+from keepstep.worker.process.connections.peer_client import PeerRoute, SocketCallback
 
 BACKUP_NODES = 2
 # The slower node may take twice as long as the faster one, and at least this much longer, before it lags.

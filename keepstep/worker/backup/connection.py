@@ -15,7 +15,7 @@ from keepstep.errors import KeepstepError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import ACK_BYTES, RecordSent, pack_record, unpack_ack
 from keepstep.wire.transport import framing
-from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
+from keepstep.worker.process.connections.peer_client import PeerRoute, SocketCallback
 
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 SEND_BUFFER_BYTES = 4 << 20

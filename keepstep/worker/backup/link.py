@@ -12,7 +12,7 @@ from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.chunks import ChunkArea
 from keepstep.worker.backup.connection import BackupConnection, Connector
-from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
+from keepstep.worker.process.connections.peer_client import PeerRoute, SocketCallback
 
 # Reconnect if the backup node does not respond for this long.
 ACK_TIMEOUT_S = 5.0

@@ -30,7 +30,7 @@ from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, set_backend_
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.groups.work import outputs_of
 from keepstep.worker.process.devices import without_error_handling
-from keepstep.worker.process.error_classifier import NCCL_FAULT_TEXT
+from keepstep.worker.process.errors.error_classifier import NCCL_FAULT_TEXT
 from keepstep.worker.process.forked_children import keep_in_forks
 
 CAPTURED = (

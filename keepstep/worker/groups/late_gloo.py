@@ -29,7 +29,7 @@ from keepstep.worker.groups.barriers import BARRIER_TAG
 from keepstep.worker.groups.gloo import OPERATION_TIMEOUT, GlooFabric, are_connected, set_backend_timeout
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.work import outputs_of
-from keepstep.worker.process.error_origin import describe_setup_failure
+from keepstep.worker.process.errors.error_origin import describe_setup_failure
 
 _CPU = torch.device("cpu")
 _HASHED_TAG_BITS = 29

@@ -31,7 +31,7 @@ from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, Communicators, 
 from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.process.cuda_graphs import relaxed_capture_mode
 from keepstep.worker.process.devices import without_error_handling
-from keepstep.worker.process.error_origin import describe_setup_failure
+from keepstep.worker.process.errors.error_origin import describe_setup_failure
 
 
 class Nccl2Work(DeviceWork):

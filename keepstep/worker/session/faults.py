@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from keepstep.core.faults import GPU_ERROR, NAN_FAULT, Fault, marker_name, read_faults
 from keepstep.worker.groups.forwarding import ForwardingGroup
-from keepstep.worker.process import error_classifier
+from keepstep.worker.process.errors import error_classifier
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session

@@ -59,12 +59,12 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import GroupStatus
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.transport.client import MirrorClient
-from keepstep.worker.process.agent_client import AgentClient, Identity
+from keepstep.worker.process.connections.agent_client import AgentClient, Identity
+from keepstep.worker.process.connections.peer_client import PeerDirectory
 from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
-from keepstep.worker.process.error_classifier import shorten_error
-from keepstep.worker.process.error_origin import at_script_line
-from keepstep.worker.process.peer_client import PeerDirectory
-from keepstep.worker.process.storage_errors import storage_error
+from keepstep.worker.process.errors.error_classifier import shorten_error
+from keepstep.worker.process.errors.error_origin import at_script_line
+from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.session.checkpoint_control import CheckpointControl
 from keepstep.worker.session.checks import LAST_REJECTED_STEP, Checks
 from keepstep.worker.session.inexact import InexactReasons

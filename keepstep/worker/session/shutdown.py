@@ -21,11 +21,12 @@ from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process import error_classifier, mode, script_runner
+from keepstep.worker.process import mode, script_runner
 from keepstep.worker.process.cuda_graphs import may_hold_communicators
-from keepstep.worker.process.error_origin import at_script_line, is_internal
+from keepstep.worker.process.errors import error_classifier
+from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
+from keepstep.worker.process.errors.storage_errors import storage_error
 from keepstep.worker.process.exit_status import install_status_writer
-from keepstep.worker.process.storage_errors import storage_error
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s

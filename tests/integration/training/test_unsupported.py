@@ -13,7 +13,7 @@ HEAD = """
 import sys, torch, torch.distributed as dist, keepstep
 from torch import nn
 from keepstep.errors import UsageError
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.errors.error_origin import at_script_line
 run = keepstep.init(symmetric=True)
 model = nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

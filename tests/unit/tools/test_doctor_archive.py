@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.tools.doctor import gpu_archive, gpu_runs
-from keepstep.tools.doctor.time_limit import CLEANUP_S, GpuTestLimit, GpuTestStopped
+from keepstep.tools.doctor.gpu import gpu_archive, gpu_runs
+from keepstep.tools.doctor.gpu.time_limit import CLEANUP_S, GpuTestLimit, GpuTestStopped
 from keepstep.wire.transport.auth import read_token
 from tests.support.doctor_archive import archived_files
 from tests.support.users import as_user, give_to_user
@@ -26,7 +26,7 @@ TOKEN = "planted-job-credential"
 DOCTOR = """
 import pathlib
 from keepstep.cli.main import main
-from keepstep.tools.doctor import gpu_nodes, time_limit
+from keepstep.tools.doctor.gpu import gpu_nodes, time_limit
 gpu_nodes.visible_gpus = lambda: 2
 time_limit.GpuTestLimit.elapsed_s = property(lambda _: 900 * pathlib.Path("late").exists())
 main()

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.client.step_reports import RunReports, StepReport
-from keepstep.tools.doctor import gpu_results
+from keepstep.tools.doctor.gpu import gpu_results
 from tests.integration.jobs import keepstep
 from tests.support.doctor_archive import archived_files
 

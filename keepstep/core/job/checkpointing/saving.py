@@ -14,7 +14,7 @@ from keepstep.core.origin import resume_clause
 from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
-from keepstep.core.state.rehearsal import RehearsalStage
+from keepstep.core.state.protection.rehearsal import RehearsalStage
 from keepstep.core.text import size
 
 REQUEST_REPEAT_S = 1.0

@@ -31,8 +31,8 @@ from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import WorkerStage
-from keepstep.core.state.migrations import POLICY
-from keepstep.core.state.probation import Restriction
+from keepstep.core.state.scheduling.migrations import POLICY
+from keepstep.core.state.scheduling.probation import Restriction
 
 NOTE = "policy"
 SCHEDULER_POLL_S = 35.0  # every node has asked its scheduler within this time

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.state.mirrors import MirrorState
+from keepstep.core.state.protection.mirrors import MirrorState
 from keepstep.core.text import counted, size
 
 

@@ -20,8 +20,8 @@ from keepstep.core.job.protection.placement import NodePicker
 from keepstep.core.job.protection.self_checks import SCRIPT, why_check_fails
 from keepstep.core.ranks import changed_ranks
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.mirrors import MirrorState
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState
+from keepstep.core.state.protection.mirrors import MirrorState
 from keepstep.core.text import name_ranks, size
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own

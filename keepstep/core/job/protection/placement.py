@@ -14,8 +14,8 @@ from itertools import chain, filterfalse, takewhile
 from keepstep.core.job.protection.copies import has_local_mirror, mirror_nodes, survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.node_groups import NodeGroup
 from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
+from keepstep.core.state.scheduling.node_groups import NodeGroup
 from keepstep.core.types import Generation
 
 MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains

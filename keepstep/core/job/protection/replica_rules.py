@@ -14,8 +14,8 @@ from keepstep.core.replicas.summary import replica_line
 from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.mirrors import ABOUT as MIRRORS_NOTE
-from keepstep.core.state.mirrors import Mirrors, MirrorState
+from keepstep.core.state.protection.mirrors import ABOUT as MIRRORS_NOTE
+from keepstep.core.state.protection.mirrors import Mirrors, MirrorState
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
 

@@ -24,7 +24,7 @@ from keepstep.core.job.protection.self_checks import protection, unprotected_mem
 from keepstep.core.long_segments import FOREIGN_KIND, RELEASED_SHARE, least_duration_s
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
-from keepstep.core.state.verification import (
+from keepstep.core.state.protection.verification import (
     BUDGET_WAIT,
     CANNOT_RESTORE,
     FIRST_RETRY_S,

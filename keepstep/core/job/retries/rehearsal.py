@@ -17,7 +17,7 @@ from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
 from keepstep.core.state.incident import REHEARSAL, Incident
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
-from keepstep.core.state.rehearsal import Rehearsal, RehearsalStage
+from keepstep.core.state.protection.rehearsal import Rehearsal, RehearsalStage
 from keepstep.core.text import name_ranks
 
 

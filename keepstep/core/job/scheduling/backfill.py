@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded, BackfillRemoved
 from keepstep.core.process_status import describe_status
-from keepstep.core.state.backfill import MAX_QUEUED, BackfillJob, BackfillStage
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.scheduling.backfill import MAX_QUEUED, BackfillJob, BackfillStage
 from keepstep.escaping import for_terminal
 
 

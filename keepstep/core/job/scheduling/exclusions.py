@@ -9,8 +9,8 @@ from __future__ import annotations
 from keepstep.core.events import DrainRequested, ExclusionsChanged
 from keepstep.core.job.launch.sizes import lacks_slots
 from keepstep.core.job.scheduling.migration import drain_requested, end_drain
-from keepstep.core.state.exclusions import EXCLUSION
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.scheduling.exclusions import EXCLUSION
 
 # Ranks wait this long for a spare node or a replacement, before they start on an excluded machine.
 LAST_RESORT_WAIT_S = 60.0

@@ -15,8 +15,8 @@ from keepstep.core.actions import AssignGpus
 from keepstep.core.devices import NO_GPU, GpuReference, gpu_at, gpus_in_order
 from keepstep.core.events import GpuChosen
 from keepstep.core.job.protection.notices import add_notice
-from keepstep.core.state.gpus import GpuLayout
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.scheduling.gpus import GpuLayout
 
 _SLOTS_WITHOUT_GPU = (
     "some slots get no spare, because the ranks use all GPUs of their node or the script leaves the others out. "

@@ -38,9 +38,15 @@ from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.lifecycle import JobPhase
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import DRAIN_PREFIX, NODE_GROUP, POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED
-from keepstep.core.state.probation import SlotOrNode
+from keepstep.core.state.scheduling.migrations import (
+    DRAIN_PREFIX,
+    NODE_GROUP,
+    POLICY,
+    Migration,
+    MigrationStage,
+)
+from keepstep.core.state.scheduling.probation import SlotOrNode
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets

@@ -23,8 +23,8 @@ from keepstep.core.policy.rules import PROBATION_S
 from keepstep.core.state.incident import SUSPICION
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.node_groups import FAILURE_MEMORY_S, NodeGroup
-from keepstep.core.state.probation import Restriction
+from keepstep.core.state.scheduling.node_groups import FAILURE_MEMORY_S, NodeGroup
+from keepstep.core.state.scheduling.probation import Restriction
 from keepstep.core.text import name_ranks
 
 # After these waits a recovery takes any spare. A process on a broken GPU may never exit, or never start.

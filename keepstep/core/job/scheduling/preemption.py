@@ -13,7 +13,7 @@ from keepstep.core.actions import FindPreemptible, PreemptMachine, ReturnMachine
 from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleFound, PreemptionEvent
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED
-from keepstep.core.state.preemptions import Preemption, PreemptionStage
+from keepstep.core.state.scheduling.preemptions import Preemption, PreemptionStage
 
 JOIN_LIMIT_S = 120.0  # time for the agent to join after a preemption is requested
 RETRY_S = 30.0

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.probation import Probation, Restriction, SlotOrNode
+from keepstep.core.state.scheduling.probation import Probation, Restriction, SlotOrNode
 
 GROWTH = 4
 MAX_PERIOD_S = 7 * 86_400.0

@@ -15,8 +15,8 @@ from keepstep.core.job.scheduling.probation import begin_probation, recent_proba
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.probation import Restriction
-from keepstep.core.state.spares import SpareTest
+from keepstep.core.state.scheduling.probation import Restriction
+from keepstep.core.state.scheduling.spares import SpareTest
 from keepstep.core.text import size
 from keepstep.exit_codes import EXIT_CHECK_FAILED
 

@@ -27,7 +27,7 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.groups.work import POLL_INTERVAL
-from keepstep.worker.process.error_origin import describe_setup_failure
+from keepstep.worker.process.errors.error_origin import describe_setup_failure
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import connect_timeout_s
 

@@ -27,7 +27,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
-from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.tensors.tensor_bytes import host_bytes
 

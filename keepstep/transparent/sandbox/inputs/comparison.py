@@ -32,7 +32,7 @@ from keepstep.transparent.sandbox.inputs.record import (
 )
 from keepstep.transparent.sandbox.inputs.versions import FileVersions
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.worker.process.setup_inputs import holds_settings, recorded_name
+from keepstep.worker.process.inputs.setup_inputs import holds_settings, recorded_name
 
 _INSTALLED = re.compile(r"(?P<root>(.*/)?(site|dist)-packages)/(?P<within>.*)")
 

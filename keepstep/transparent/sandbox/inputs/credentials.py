@@ -10,7 +10,7 @@ import functools
 import os
 import re
 
-from keepstep.worker.process.setup_inputs import holds_settings
+from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 MAX_CREDENTIAL_BYTES = 16 << 10
 _CREDENTIAL_PATH = re.compile(

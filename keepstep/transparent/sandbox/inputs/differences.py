@@ -14,7 +14,7 @@ from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.locations import FileOwner, owner_of
 from keepstep.transparent.sandbox.inputs.record import KEYED, InputKind, InputRecord, decode_files, stamp_of
 from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
-from keepstep.worker.process.setup_inputs import holds_settings
+from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 
 class InputDifferences(NamedTuple):

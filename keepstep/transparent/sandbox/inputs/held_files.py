@@ -18,7 +18,7 @@ from keepstep.transparent import notices
 from keepstep.transparent.sandbox.inputs.record import InputFile
 from keepstep.transparent.sandbox.inputs.recording import MAX_FILES
 from keepstep.transparent.sandbox.originals import files, posix
-from keepstep.worker.process.setup_inputs import recorded_name
+from keepstep.worker.process.inputs.setup_inputs import recorded_name
 
 _DELETED = " (deleted)"
 

@@ -13,7 +13,7 @@ from keepstep.inputs.cache_paths import is_cache
 from keepstep.inputs.code_origin import library_folders
 from keepstep.transparent.sandbox import paths, places
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.worker.process.setup_inputs import is_in_secrets
+from keepstep.worker.process.inputs.setup_inputs import is_in_secrets
 
 _KERNEL = re.compile(r"/(proc|sys)/|/dev/(?!shm/)|/dev/shm/keepstep-")
 # The C library maps these into any process, and the node updates them.

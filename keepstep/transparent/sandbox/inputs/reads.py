@@ -12,8 +12,8 @@ from keepstep.transparent.sandbox.inputs.held_files import HeldFiles
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.record import InputFile, InputRecord
 from keepstep.transparent.sandbox.inputs.recording import MAX_FILES, InputRecording
-from keepstep.worker.process.setup_inputs import is_in_secrets
-from keepstep.worker.process.setup_recorder import SetupListener, setup_recorder
+from keepstep.worker.process.inputs.setup_inputs import is_in_secrets
+from keepstep.worker.process.inputs.setup_recorder import SetupListener, setup_recorder
 
 _SPAWNERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver")
 _MAX_LOADED_FILES = 100_000

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from keepstep.transparent.sandbox.inputs import credentials
 from keepstep.transparent.sandbox.originals import files, posix
-from keepstep.worker.process.setup_inputs import holds_settings
+from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 MAX_STORED_FILE_BYTES = 1 << 20
 SAMPLE_BYTES = 4 << 10

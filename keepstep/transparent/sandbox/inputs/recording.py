@@ -29,7 +29,7 @@ from keepstep.transparent.sandbox.inputs.record import (
     stamp_of,
 )
 from keepstep.transparent.sandbox.originals import files
-from keepstep.worker.process.setup_inputs import recorded_name
+from keepstep.worker.process.inputs.setup_inputs import recorded_name
 
 # Of packed contents. Data has a limit of its own, so that it cannot displace code. A record must fit into a message.
 MAX_CODE_BYTES = 6 << 20

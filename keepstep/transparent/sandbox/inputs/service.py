@@ -17,7 +17,7 @@ from keepstep.transparent.sandbox.inputs.known import NOT_SHARED, KnownInputs
 from keepstep.transparent.sandbox.inputs.reads import InputReads
 from keepstep.transparent.sandbox.inputs.record import InputKind, InputRecord
 from keepstep.transparent.sandbox.inputs.supply import InputSupply
-from keepstep.worker.process import storage_errors
+from keepstep.worker.process.errors import storage_errors
 
 
 class ProcessInputs:

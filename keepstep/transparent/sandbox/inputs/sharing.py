@@ -16,7 +16,7 @@ from keepstep.wire import codec
 from keepstep.wire.messages import PROTOCOL_VERSION, Fetch, Fetched, Hello
 from keepstep.wire.transport import framing
 from keepstep.wire.transport.agent_socket import connect_to_agent
-from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S
+from keepstep.worker.process.connections.agent_client import HANDSHAKE_TIMEOUT_S
 
 _SIGNATURE_BYTES = 32
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from keepstep.transparent.sandbox import checkpoints, paths
 from keepstep.transparent.sandbox.inputs.record import MAX_STORED_FILE_BYTES, stamp_of
 from keepstep.transparent.sandbox.originals import files, posix
-from keepstep.worker.process.setup_inputs import holds_settings
+from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 _CHECKPOINT_WORD = re.compile(
     r"ckpt|chkpt|checkpoint|snapshot|resume|save|step|epoch|iter|last|latest|best|model|weights|state|optim"

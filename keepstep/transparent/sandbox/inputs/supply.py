@@ -14,7 +14,7 @@ from keepstep.transparent.sandbox.inputs.comparison import InputFinding
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.record import InputFile, InputKind, unpack
 from keepstep.transparent.sandbox.originals import files, posix
-from keepstep.worker.process.setup_inputs import holds_settings
+from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 
 class InputSupply:

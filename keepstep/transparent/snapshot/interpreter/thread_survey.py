@@ -60,7 +60,7 @@ _HARMLESS_PREFIXES = tuple(f"{name}." for names in _HARMLESS.values() for name i
 # These run other people's code.
 _WRAPPERS = (
     "keepstep.patching.",
-    "keepstep.transparent.loaders.discovery.",
+    "keepstep.transparent.loaders.prefetching.discovery.",
     "keepstep.transparent.process.executor_tasks.",
     "keepstep.transparent.step_values.",
 )

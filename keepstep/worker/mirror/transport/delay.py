@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from keepstep.core.overhead import overhead_of
-from keepstep.core.state.mirrors import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS
+from keepstep.core.state.protection.mirrors import MIRROR_WINDOW_S, MIRROR_WINDOW_STEPS
 
 MIRROR_DELAY_PERCENT = 5
 LASTING_WINDOWS = 4

@@ -11,7 +11,7 @@ from keepstep.errors import WireError
 from keepstep.wire.chunks import Chunk, digests_of, pack_request
 from keepstep.wire.messages import NEWEST, Fetched
 from keepstep.wire.transport import framing
-from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
+from keepstep.worker.process.connections.peer_client import PeerDirectory, PeerRoute
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session

@@ -10,8 +10,8 @@ from keepstep.core.events import SelfCheckFailed
 from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.errors import UsageError
 from keepstep.wire.memory.shared_memory import Phase
-from keepstep.worker.process import error_classifier
-from keepstep.worker.process.error_origin import describe_setup_failure, mark_internal
+from keepstep.worker.process.errors import error_classifier
+from keepstep.worker.process.errors.error_origin import describe_setup_failure, mark_internal
 from keepstep.worker.session.session import RESTART_TIMEOUT_S, Session
 
 

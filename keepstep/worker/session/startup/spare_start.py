@@ -32,9 +32,10 @@ from keepstep.wire.memory.shared_memory import Phase, WorkerSegment
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.transport import framing
 from keepstep.wire.transport.agent_socket import connect_to_agent
-from keepstep.worker.process import input_recorder, local_rank, mode, script_runner
-from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
-from keepstep.worker.process.storage_errors import storage_error
+from keepstep.worker.process import local_rank, mode, script_runner
+from keepstep.worker.process.connections.agent_client import HANDSHAKE_TIMEOUT_S, Identity
+from keepstep.worker.process.errors.storage_errors import storage_error
+from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from keepstep.agent.metrics import NodeMetrics
 from keepstep.worker.mirror.transport.client import MirrorClient
-from keepstep.worker.process.peer_client import PeerDirectory
+from keepstep.worker.process.connections.peer_client import PeerDirectory
 from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import TOKEN, run
 

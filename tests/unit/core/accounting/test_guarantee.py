@@ -30,7 +30,7 @@ from keepstep.core.events import (
     UsageRejected,
     WorkerIdle,
 )
-from keepstep.core.state.migrations import POLICY
+from keepstep.core.state.scheduling.migrations import POLICY
 from tests.unit.core import transparent_job
 from tests.unit.core.harness import Job, of, report_failure, report_plan, training
 from tests.unit.core.job.failures.test_node_failure import cluster

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, WeightedRandomSampler
 
 from keepstep.model_aware.loaders import batches, indices, loader_workers, samplers
 from keepstep.model_aware.loaders.map_style import Cursor
-from keepstep.worker.process.error_origin import is_internal
+from keepstep.worker.process.errors.error_origin import is_internal
 
 BAD: Any = None
 ROWS: Any = [0, 1]

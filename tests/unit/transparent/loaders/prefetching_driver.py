@@ -17,7 +17,7 @@ from pathlib import Path
 
 from keepstep.transparent import loaders
 from keepstep.transparent.integrations import catalog
-from keepstep.transparent.loaders import discovery, positions
+from keepstep.transparent.loaders.prefetching import discovery, positions
 from keepstep.transparent.snapshot import Heap, decode
 from tests.unit.transparent.snapshot import driver
 

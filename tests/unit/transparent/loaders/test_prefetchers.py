@@ -12,8 +12,14 @@ from unittest import mock
 import pytest
 
 from keepstep.transparent.collectives.groups import LoggedGroup
-from keepstep.transparent.loaders import discovery, positions
-from keepstep.transparent.loaders.positions import END, NEW_ITERATION, PositionLog, entry_of, repeat_entries
+from keepstep.transparent.loaders.prefetching import discovery, positions
+from keepstep.transparent.loaders.prefetching.positions import (
+    END,
+    NEW_ITERATION,
+    PositionLog,
+    entry_of,
+    repeat_entries,
+)
 from tests.unit.transparent.snapshot.running import ENVIRONMENT
 
 PRELUDE = "import random, sys, torch; sys.path.insert(0, {folder!r}); from feeders import *"

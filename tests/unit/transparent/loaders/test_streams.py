@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 
 from keepstep.transparent import loaders
 from keepstep.transparent.integrations.hf_datasets import streams
-from keepstep.transparent.loaders import discovery
+from keepstep.transparent.loaders.prefetching import discovery
 from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, patched, read, restored
 

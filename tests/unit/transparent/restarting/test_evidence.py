@@ -18,7 +18,7 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 from keepstep.core.types import ScriptSaves
 from keepstep.patching.patches import Patches
 from keepstep.transparent.restarting import guard, lookups, service
-from keepstep.worker.process.input_recorder import InputRecorder
+from keepstep.worker.process.inputs.input_recorder import InputRecorder
 
 SINCE_NS = 100 * 10**9
 

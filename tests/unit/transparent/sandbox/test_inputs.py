@@ -23,7 +23,7 @@ from keepstep.transparent.sandbox.inputs import credentials, recording, watch
 from keepstep.transparent.sandbox.inputs.differences import after_resume, after_warm_up
 from keepstep.transparent.sandbox.inputs.record import WHOLE, InputRecord, unpack
 from keepstep.transparent.sandbox.inputs.service import ProcessInputs
-from keepstep.worker.process import storage_errors
+from keepstep.worker.process.errors import storage_errors
 from tests.support.waiting import wait_until
 from tests.unit.transparent.sandbox.conftest import Site
 

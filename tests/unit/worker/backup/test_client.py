@@ -30,8 +30,8 @@ from keepstep.worker.backup import link as backup_link
 from keepstep.worker.backup.chunks import ChunkWriter
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.store import AgentStore, StoreAborted
-from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
+from keepstep.worker.process.connections.agent_client import Identity
+from keepstep.worker.process.connections.peer_client import PeerDirectory, PeerRoute
 from keepstep.worker.session.recovery.fetch import download
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until

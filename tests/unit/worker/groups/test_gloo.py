@@ -27,7 +27,7 @@ from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.worker.groups import gloo, gloo_check
 from keepstep.worker.groups.gloo import GlooFabric
 from keepstep.worker.groups.status import ScriptPlace
-from keepstep.worker.process.error_classifier import shorten_error
+from keepstep.worker.process.errors.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.worker.groups.slow_broadcast import tensor_of
 

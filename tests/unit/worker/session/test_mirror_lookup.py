@@ -6,7 +6,7 @@ from unittest import mock
 
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
-from keepstep.worker.process.peer_client import PeerDirectory
+from keepstep.worker.process.connections.peer_client import PeerDirectory
 from keepstep.worker.session.recovery import mirror_lookup
 
 

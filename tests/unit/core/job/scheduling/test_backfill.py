@@ -26,7 +26,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.state.backfill import MAX_FINISHED, MAX_QUEUED, BackfillStage
+from keepstep.core.state.scheduling.backfill import MAX_FINISHED, MAX_QUEUED, BackfillStage
 from tests.unit.core.harness import Job, of, training
 from tests.unit.core.job.failures.test_node_failure import cluster
 

@@ -43,7 +43,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.state.migrations import MigrationStage
+from keepstep.core.state.scheduling.migrations import MigrationStage
 from tests.unit.core.harness import Job, of, training
 from tests.unit.core.job.failures.test_node_failure import cluster
 

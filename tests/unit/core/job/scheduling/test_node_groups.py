@@ -22,7 +22,7 @@ from keepstep.core.job.machine import JobMachine
 from keepstep.core.job.scheduling.node_groups import EXIT_WAIT_S, MAX_ATTEMPTS, START_WAIT_S
 from keepstep.core.policy.rules import Policy, PolicyAction, Rule
 from keepstep.core.state.membership import WorkerStage
-from keepstep.core.state.node_groups import FAILURE_MEMORY_S
+from keepstep.core.state.scheduling.node_groups import FAILURE_MEMORY_S
 from tests.unit.core.cluster import cluster, gpu_cluster, place
 from tests.unit.core.harness import Job, of
 

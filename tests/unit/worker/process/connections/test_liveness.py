@@ -21,7 +21,7 @@ from keepstep.agent.workers.liveness import detect_fatal_signal
 HEAVY_BYTES = 1 << 30
 HEAVY = f"""
 import sys, time
-from keepstep.worker.process import liveness
+from keepstep.worker.process.connections import liveness
 liveness.LivenessSockets(sys.argv[1], b"hello")
 memory = bytearray({HEAVY_BYTES})
 memory[::4096] = bytes(len(memory[::4096]))  # touch each page so that the kernel allocates it
@@ -62,7 +62,7 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
 
 RECONNECTING = """
 import gc, os, sys, time
-from keepstep.worker.process import liveness
+from keepstep.worker.process.connections import liveness
 blind = []
 gc.callbacks.append(lambda *_: os.path.exists("/proc/thread-self/fd/2") or blind.append(True))
 gc.set_threshold(1)

@@ -25,7 +25,7 @@ from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.cells import SCALARS
-from keepstep.transparent.loaders.positions import (
+from keepstep.transparent.loaders.prefetching.positions import (
     END,
     NEW_ITERATION,
     UNSEEN,
@@ -34,7 +34,7 @@ from keepstep.transparent.loaders.positions import (
     StoredLog,
     entry_of,
 )
-from keepstep.transparent.loaders.prefetcher import (
+from keepstep.transparent.loaders.prefetching.prefetcher import (
     METHODS,
     Prefetcher,
     RelayIterator,

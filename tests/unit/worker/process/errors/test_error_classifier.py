@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from keepstep.worker.process.error_classifier import hardware_cause, is_hardware
+from keepstep.worker.process.errors.error_classifier import hardware_cause, is_hardware
 
 
 @pytest.mark.parametrize(

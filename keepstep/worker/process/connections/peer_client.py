@@ -24,7 +24,7 @@ from keepstep.wire.transport import framing
 from keepstep.wire.transport.agent_socket import connect_to_agent
 from keepstep.wire.transport.dial import SocketCallback as SocketCallback
 from keepstep.wire.transport.dial import dial
-from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.connections.agent_client import Identity
 
 CONNECT_TIMEOUT_S = 10.0
 

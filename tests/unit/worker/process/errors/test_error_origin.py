@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import keepstep
-from keepstep.worker.process.error_origin import at_script_line, is_internal
+from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
 
 IMPORTS = "import json, torch; from keepstep.model_aware import passthrough as plain; from keepstep.worker.process import devices; from keepstep.worker.session import checks\n"
 

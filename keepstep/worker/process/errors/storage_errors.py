@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 from keepstep.errors import KeepstepError
 from keepstep.patching.builtin_functions import unredirected
-from keepstep.worker.process.error_classifier import HARDWARE_ERRNO, chain_of, unintended_cause
+from keepstep.worker.process.errors.error_classifier import HARDWARE_ERRNO, chain_of, unintended_cause
 
 MAX_SUMMARY_CHARS = 500
 # How FUSE, Lustre, SMB and NFS report a lost server. Sockets have these errors too, but name no file.

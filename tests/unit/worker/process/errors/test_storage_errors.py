@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from keepstep.worker.process import storage_errors
-from keepstep.worker.process.storage_errors import storage_error
+from keepstep.worker.process.errors import storage_errors
+from keepstep.worker.process.errors.storage_errors import storage_error
 
 
 @pytest.fixture(autouse=True)

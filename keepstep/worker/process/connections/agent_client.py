@@ -35,7 +35,7 @@ from keepstep.wire.messages import (
 )
 from keepstep.wire.transport import framing
 from keepstep.wire.transport.agent_socket import connect_to_agent
-from keepstep.worker.process.liveness import LivenessSockets
+from keepstep.worker.process.connections.liveness import LivenessSockets
 
 HANDSHAKE_TIMEOUT_S = 30.0
 FIRST_BACKOFF_S = 0.05

@@ -11,12 +11,12 @@ from pathlib import Path
 
 from keepstep.core.text import counted
 from keepstep.errors import in_short
-from keepstep.tools.doctor import gpu_archive
 from keepstep.tools.doctor.checks import json_report
-from keepstep.tools.doctor.gpu_nodes import GpuTestNodes, drop_job_settings
-from keepstep.tools.doctor.gpu_runs import GpuTest
+from keepstep.tools.doctor.gpu import gpu_archive
+from keepstep.tools.doctor.gpu.gpu_nodes import GpuTestNodes, drop_job_settings
+from keepstep.tools.doctor.gpu.gpu_runs import GpuTest
+from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit, GpuTestStopped
 from keepstep.tools.doctor.host import Check
-from keepstep.tools.doctor.time_limit import GpuTestLimit, GpuTestStopped
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,7 @@ import psutil
 
 from keepstep.agent.diagnostics import stacks
 from keepstep.agent.workers import procfs
-from keepstep.tools.doctor.time_limit import poll
+from keepstep.tools.doctor.gpu.time_limit import poll
 
 DUMPS_S = 8.0  # for all processes together
 DUMP_POLL_S = 0.02

@@ -21,7 +21,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.files import read_bytes
 from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.inputs.secret_values import is_secret_name
-from keepstep.tools.doctor.time_limit import GpuTestLimit
+from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit
 from keepstep.wire.transport.auth import read_token
 
 MAX_FILE_BYTES = 512 << 10

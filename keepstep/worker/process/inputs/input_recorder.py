@@ -20,9 +20,10 @@ from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import PLACEMENT_NAME
 from keepstep.inputs.secret_values import conceal
 from keepstep.patching.patches import Patches
-from keepstep.worker.process import mode, setup_inputs
-from keepstep.worker.process.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
-from keepstep.worker.process.setup_recorder import SetupListener, setup_recorder
+from keepstep.worker.process import mode
+from keepstep.worker.process.inputs import setup_inputs
+from keepstep.worker.process.inputs.setup_inputs import CONFIGURATION_SUFFIXES, GENERATED, SetupInputs
+from keepstep.worker.process.inputs.setup_recorder import SetupListener, setup_recorder
 
 MAX_FILES = 1000
 _MAX_LISTED_NAMES = 100_000

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from keepstep.transparent.collectives.groups import collectives_forbidden
 from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.packing import unpack
-from keepstep.transparent.loaders.positions import PositionLog, SavedPosition, repeat_entries
+from keepstep.transparent.loaders.prefetching.positions import PositionLog, SavedPosition, repeat_entries
 from keepstep.transparent.snapshot import UncopyableError
 from keepstep.transparent.snapshot.interpreter.thread_effects import class_attribute, is_iterator
 from keepstep.transparent.snapshot.interpreter.threads import are_waiting

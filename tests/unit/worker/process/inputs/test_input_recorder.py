@@ -13,9 +13,10 @@ import yaml
 
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.patching.patches import Patches
-from keepstep.worker.process import input_recorder, mode
-from keepstep.worker.process.input_recorder import InputRecorder
-from keepstep.worker.process.setup_inputs import SetupInputs, argument_changes, conceal_arguments
+from keepstep.worker.process import mode
+from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.inputs.input_recorder import InputRecorder
+from keepstep.worker.process.inputs.setup_inputs import SetupInputs, argument_changes, conceal_arguments
 
 
 @pytest.fixture(autouse=True)

@@ -20,8 +20,8 @@ from keepstep.errors import ProtectionError
 from keepstep.wire import codec
 from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
 from keepstep.wire.transport import framing
-from keepstep.worker.process import agent_client
-from keepstep.worker.process.agent_client import AgentClient, Identity
+from keepstep.worker.process.connections import agent_client
+from keepstep.worker.process.connections.agent_client import AgentClient, Identity
 
 WAIT_S = 20.0
 

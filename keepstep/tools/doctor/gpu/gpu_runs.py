@@ -12,11 +12,11 @@ from typing import Any
 from keepstep.client.job import find_run, request
 from keepstep.core.text import counted
 from keepstep.errors import KeepstepError
-from keepstep.tools.doctor import gpu_results
-from keepstep.tools.doctor.gpu_nodes import GpuJobPlan, GpuTestNodes
-from keepstep.tools.doctor.gpu_results import KillTrial, RunResult
+from keepstep.tools.doctor.gpu import gpu_results
+from keepstep.tools.doctor.gpu.gpu_nodes import GpuJobPlan, GpuTestNodes
+from keepstep.tools.doctor.gpu.gpu_results import KillTrial, RunResult
+from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit
 from keepstep.tools.doctor.host import Check
-from keepstep.tools.doctor.time_limit import GpuTestLimit
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
 WORKLOAD = "keepstep.model_aware.doctor_workload"

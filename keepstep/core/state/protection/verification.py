@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.drill_budget import JOB_SHARE, DrillBudget
-from keepstep.core.state.rehearsal import RehearsalStage, describe_rehearsal
-from keepstep.core.state.segment_coverage import SegmentCoverage, UndrilledSegments
+from keepstep.core.state.protection.rehearsal import RehearsalStage, describe_rehearsal
+from keepstep.core.state.protection.segment_coverage import SegmentCoverage, UndrilledSegments
 
 FIRST_RETRY_S = 5.0
 KIND_TRAITS = 3  # further traits only tell which ranks need the same cache entries

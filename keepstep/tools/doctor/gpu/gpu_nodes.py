@@ -31,8 +31,8 @@ from keepstep.config.gpu_count import visible_gpus
 from keepstep.errors import KeepstepError, UsageError, in_short
 from keepstep.ledger.rundir import RunDirectory, new_token, write_private
 from keepstep.ledger.store import LedgerReader
-from keepstep.tools.doctor.stuck_processes import abort_with_stacks
-from keepstep.tools.doctor.time_limit import GpuTestLimit, poll
+from keepstep.tools.doctor.gpu.stuck_processes import abort_with_stacks
+from keepstep.tools.doctor.gpu.time_limit import GpuTestLimit, poll
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.wire.transport.tls import TlsFiles
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from keepstep.core.state.probation import Probations
+from keepstep.core.state.scheduling.probation import Probations
 
 UNAVAILABLE = (
     "unavailable"  # in the status, the readiness of a spare whose node is drained or does not respond
