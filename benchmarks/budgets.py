@@ -133,7 +133,7 @@ BUDGETS = {
         Budget("recovery_under_load_ratio", 2, "A recovery under the worst load on the API, relative to none", "{:.1f}×", tolerance=1.5),
     ),
     "large_job": (
-        Budget("ranks", 2048, "Ranks in the rehearsal of a large job", at_least=True, tolerance=1),
+        Budget("ranks", 2048, "Ranks in the simulation of a large job", at_least=True, tolerance=1),
         Budget("recovery_cpu_s", 10, "The busiest process's CPU time in a recovery of 2,048 ranks", SECONDS),
         Budget("recovery_growth", 10, "The busiest process's CPU time in a recovery of 2,048 ranks, relative to 256", "{:.1f}", tolerance=1.5),
         Budget("extra_sockets", 64, "Keepstep's sockets in a rank, beyond one mesh of the world"),

@@ -9,7 +9,7 @@ import contextlib
 import resource
 
 TARGET_OPEN_FILES = 65_536
-# The size of the rehearsal in benchmarks/large_job.py.
+# The size of the simulation in benchmarks/large_job.py.
 SUPPORTED_RANKS = 2048
 SUPPORTED_NODES = 256
 # A rank has a gloo connection to each other rank, and duplicates to watch and abort it. An agent needs fewer.

@@ -1,4 +1,4 @@
-"""A small rehearsal of a large job passes, and its traffic would stay within the limits at full size."""
+"""A small simulation of a large job passes, and its traffic would stay within the limits at full size."""
 
 import json
 import subprocess

@@ -20,8 +20,8 @@ from typing import Any, NoReturn
 
 import torch.distributed as dist
 
-from benchmarks.rehearsal import backends, tensors, workload
-from benchmarks.rehearsal.thread_groups import current_group
+from benchmarks.simulated_job import backends, tensors, workload
+from benchmarks.simulated_job.thread_groups import current_group
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core import events
 from keepstep.core.actions import CheckSpare, StartDrill

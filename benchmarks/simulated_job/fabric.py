@@ -13,7 +13,7 @@ _POLL_S = 1.0
 
 
 class SimulatedFabric:
-    """Lets the rehearsal decide when a step ends. `check` is called while it waits, and may raise."""
+    """Lets the simulation decide when a step ends. `check` is called while it waits, and may raise."""
 
     def __init__(self, path: str, world_size: int, check: Callable[[], None]) -> None:
         self._world_size = world_size

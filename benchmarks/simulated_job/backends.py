@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from benchmarks.rehearsal.thread_groups import current_group
+from benchmarks.simulated_job.thread_groups import current_group
 from keepstep.worker.groups import gloo
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.nccl import NcclFabric

@@ -1,4 +1,4 @@
-"""Runs one rehearsal: the job starts, is verified, loses a node, resumes, and saves a checkpoint as it stops."""
+"""Runs one simulation: the job starts, is verified, loses a node, resumes, and saves a checkpoint as it stops."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from typing import Any
 import psutil
 import torch
 
-from benchmarks.rehearsal import node
-from benchmarks.rehearsal.clock import SharedClock
-from benchmarks.rehearsal.fabric import SimulatedFabric
-from benchmarks.rehearsal.rank import PEER_LOST
-from benchmarks.rehearsal.traffic import TrafficPeaks
-from benchmarks.rehearsal.workload import RANKS_PER_NODE, ModelTable
+from benchmarks.simulated_job import node
+from benchmarks.simulated_job.clock import SharedClock
+from benchmarks.simulated_job.fabric import SimulatedFabric
+from benchmarks.simulated_job.rank import PEER_LOST
+from benchmarks.simulated_job.traffic import TrafficPeaks
+from benchmarks.simulated_job.workload import RANKS_PER_NODE, ModelTable
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers import cleanup, limits
 from keepstep.cli.main import main as keepstep_main
@@ -53,13 +53,13 @@ _BUFFER_BYTES = 16 << 10  # per connection
 _FORK = multiprocessing.get_context("fork")
 
 
-class RehearsalError(Exception):
+class SimulatedJobError(Exception):
     """The job has not done what it should."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RehearsalResult:
-    """The measurements of a rehearsal that has passed.
+class SimulatedJobResult:
+    """The measurements of a simulation that has passed.
 
     Attributes:
         recovery_cpu_s: By kind of process, the most CPU time that one used from the loss to the resumption.
@@ -80,7 +80,7 @@ class _NodeProcesses:
     node_count: int
 
 
-class Rehearsal:
+class SimulatedJob:
     """A job of at least eight `nodes` and one spare node, with its files in `folder`. Run it in a process without threads."""
 
     def __init__(self, nodes: int, folder: Path) -> None:
@@ -96,8 +96,8 @@ class Rehearsal:
         self._began_s = self._clock.now_s()
         self._begin_phase("starting")
 
-    def run(self) -> RehearsalResult:
-        """Run all phases, and end all processes. Raises RehearsalError if the job fails."""
+    def run(self) -> SimulatedJobResult:
+        """Run all phases, and end all processes. Raises SimulatedJobError if the job fails."""
         try:
             self._launch()
             self._await_verification()
@@ -184,7 +184,7 @@ class Rehearsal:
         for _ in range(_STEPS_UNTIL_PROTECTED):
             self._fabric.run_step()
         if not all(arrival["knows_replicas"] for arrival in self._fabric.await_ranks()):
-            raise RehearsalError("some ranks have not learned their replica sets")
+            raise SimulatedJobError("some ranks have not learned their replica sets")
         self._train_until_protected()
         self._wait_until(lambda: self._status()["verification"]["verified"])
 
@@ -198,7 +198,7 @@ class Rehearsal:
         status = self._status()
         return status["protection"]["on"] and status["mirrors"]["covered"] == self._ranks
 
-    def _lose_node(self) -> RehearsalResult:
+    def _lose_node(self) -> SimulatedJobResult:
         before = self._fabric.await_ranks()
         self._begin_phase("recovering from the loss of a node")
         lost = self._nodes.pop(_node_name(self._node_count // 2))
@@ -215,8 +215,8 @@ class Rehearsal:
             busiest_s[kind] = max(busiest_s.get(kind, 0.0), cpu_s - cpu_before_s.get(key, 0.0))
         outcomes = [(incident["resolution"], incident["steps_lost"]) for incident in self._incidents()]
         if outcomes != [("rebuilt", 0)]:
-            raise RehearsalError(f"expected one recovery without a lost step, but got {outcomes}")
-        return RehearsalResult(
+            raise SimulatedJobError(f"expected one recovery without a lost step, but got {outcomes}")
+        return SimulatedJobResult(
             recovery_cpu_s=busiest_s,
             traffic=self._traffic.read(),
             extra_sockets=max(arrival["extra_sockets"] for arrival in before + after),
@@ -235,7 +235,9 @@ class Rehearsal:
         verification = self._fork("verify", functools.partial(_run_command, command))
         verification.join(_PHASE_TIMEOUT_S)
         if verification.exitcode != 0:
-            raise RehearsalError(f"there is no valid checkpoint: {(self._folder / 'verify.log').read_text()}")
+            raise SimulatedJobError(
+                f"there is no valid checkpoint: {(self._folder / 'verify.log').read_text()}"
+            )
 
     # ---- processes and waits --------------------------------------------------------------------
 
@@ -293,11 +295,13 @@ class Rehearsal:
         if time.monotonic() - self._shown_s > _PROGRESS_INTERVAL_S:
             self._show_progress()
         if self._clock.now_s() - self._phase_began_s > _PHASE_TIMEOUT_S:
-            raise RehearsalError(f"the job is still {self._phase} after {_PHASE_TIMEOUT_S:.0f} s")
+            raise SimulatedJobError(f"the job is still {self._phase} after {_PHASE_TIMEOUT_S:.0f} s")
         if not may_end and not self._controller.is_alive():
-            raise RehearsalError(f"the job has ended while {self._phase}")
+            raise SimulatedJobError(f"the job has ended while {self._phase}")
         if psutil.virtual_memory().available < _MIN_FREE_BYTES:
-            raise RehearsalError(f"this machine has too little free memory for {self._ranks} simulated ranks")
+            raise SimulatedJobError(
+                f"this machine has too little free memory for {self._ranks} simulated ranks"
+            )
 
 
 def _node_name(number: int) -> str:
@@ -305,7 +309,7 @@ def _node_name(number: int) -> str:
 
 
 async def _refuse_failover(directory: Path) -> None:
-    raise RehearsalError("a follower has taken the controller for dead")
+    raise SimulatedJobError("a follower has taken the controller for dead")
 
 
 def _save_memory_in_forks() -> None:

@@ -17,9 +17,9 @@ from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import Any
 
-from benchmarks.rehearsal import backends, tensors, thread_groups
-from benchmarks.rehearsal.rank import SimulatedWorker
-from benchmarks.rehearsal.workload import RANKS_PER_NODE, ModelTable
+from benchmarks.simulated_job import backends, tensors, thread_groups
+from benchmarks.simulated_job.rank import SimulatedWorker
+from benchmarks.simulated_job.workload import RANKS_PER_NODE, ModelTable
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers import cleanup

@@ -1,4 +1,4 @@
-"""Peaks of the agents' traffic, by which a small rehearsal shows what would break a large job."""
+"""Peaks of the agents' traffic, by which a small simulation shows what would break a large job."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from benchmarks.rehearsal.workload import ModelTable
+from benchmarks.simulated_job.workload import ModelTable
 from keepstep.core.types import Lineage
 from keepstep.transparent.mirroring import rank_mirror, stash
 from keepstep.transparent.tensors import peers
