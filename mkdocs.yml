@@ -99,6 +99,7 @@ nav:
       - reference/metrics.md
       - reference/signals.md
       - reference/policy.md
+      - reference/cost-model.md
       - reference/traces.md
       - reference/topology.md
       - reference/http-api.md

@@ -131,10 +131,18 @@ def as_markdown(rows):
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in rows)
 
 
-@pytest.mark.parametrize("rows", [memory_rows, overhead_rows, break_even_rows, size_rows])
-def test_sizing_table_matches_the_calculation(rows):
+@pytest.mark.parametrize(
+    ("rows", "page"),
+    [
+        (memory_rows, "deployment/sizing.md"),
+        (overhead_rows, "deployment/sizing.md"),
+        (break_even_rows, "guides/cost-estimates.md"),
+        (size_rows, "guides/cost-estimates.md"),
+    ],
+)
+def test_sizing_table_matches_the_calculation(rows, page):
     table = as_markdown(rows())
-    assert f"---|\n{table}\n\n" in (DOCS / "deployment/sizing.md").read_text(encoding="utf-8"), table
+    assert f"---|\n{table}\n\n" in (DOCS / page).read_text(encoding="utf-8"), table
 
 
 def test_cost_guide_shows_the_output_of_its_command(capsys):
