@@ -40,25 +40,11 @@ TORCH_UNIT_TESTS := tests/unit/worker/groups/test_gloo.py::test_gloo_behaves_as_
 	tests/unit/transparent/loaders/test_workers.py::test_batches_continue_exactly tests/unit/worker/tensors/test_guard.py \
 	tests/unit/transparent/snapshot/test_views.py::TestUnknownOwners
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-# The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
+# The builds of `make test-pythons`. .venv covers Python 3.11.
 PYTHONS ?= 3.12 3.13 3.14
-CONDA_TORCH_3.11 := 2.13.0
-CONDA_TORCH_3.12 := 2.9.1
-CONDA_TORCH_3.13 := 2.14.1
-CONDA_TORCH_3.14 := 2.10.0
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 STACKS := build/stacks/site-packages
-STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 py-cpuinfo==9.0.0 \
-	ninja==1.13.0 torchtitan==0.2.2 tyro==1.0.17 typeguard==4.7.0 docstring-parser==0.18.0 \
-	mosaicml-streaming==0.13.0 brotli==1.2.1 catalogue==2.0.10 cramjam==2.15.1 python-snappy==0.7.3 zstd==1.5.7.2 \
-	polars==2.2.0 polars-runtime-32==2.2.0 tensorboardx==2.6.5 joblib==1.6.0 billiard==4.3.2 \
-	torchrec==1.8.0 fbgemm-gpu-cpu==1.8.0 iopath==0.1.10 portalocker==4.5.0 pyre-extensions==0.0.32 pyvers==0.2.3 \
-	tensordict==0.16.2 typing-inspect==0.9.0 \
-	mlflow==3.19.0 alembic==1.20.1 blinker==1.9.0 cachetools==8.0.5 cloudpickle==3.1.3 databricks-sdk==0.180.0 fastapi==0.170.1 \
-	flask==3.1.3 flask-cors==6.0.5 itsdangerous==2.2.0 mako==1.4.3 sqlalchemy==2.1.10 sqlparse==0.6.1 \
-	gymnasium==1.4.0 farama-notifications==0.0.6 ale-py==0.12.1 mujoco==4.2.0 mujoco-core==4.2.0 glfw==2.11.1 imageio==2.39.0 pyopengl==4.0.0
 KUBERNETES ?= build/kubernetes
-KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 SLURM_TESTS := tests/schedulers/slurm tests/integration/cluster/test_slurm.py tests/integration/cluster/test_srun.py \
 	tests/integration/operations/test_advice.py::test_advice_under_srun
@@ -221,8 +207,8 @@ test-plain: venv
 
 stacks: $(STACKS)/.installed
 
-$(STACKS)/.installed: Makefile | $(STAMP)
-	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) $(STACK_PACKAGES)
+$(STACKS)/.installed: tests/stacks/requirements.txt | $(STAMP)
+	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) -r $<
 	@$(RUN)/python -W ignore -m compileall -qq $(STACKS) || true
 	@touch $@
 
@@ -256,7 +242,8 @@ test-all:
 	$(MAKE) -k test test-gate test-extended
 
 kubernetes:
-	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge $(KUBERNETES_PACKAGES)
+	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge \
+	  --file tests/schedulers/kubernetes/requirements-conda.txt
 
 # For debugging only: CI never retries.
 retest: venv
@@ -299,7 +286,7 @@ test-cuda-legacy: venv-cuda-legacy
 pythons: $(PYTHONS:%=python-%)
 
 python-%:
-	$(PYTHON) tests/torch_versions/make_venv.py --conda $* build/python-$* $(CONDA_TORCH_$*)
+	$(PYTHON) tests/torch_versions/make_venv.py build/python-$* --conda $*
 
 test-pythons: $(PYTHONS:%=test-python-%)
 

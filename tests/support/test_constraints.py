@@ -17,3 +17,8 @@ def test_pinned_packages_accept_the_first_release_of_each_python(python):
     assert installed
     required = {package.name: package.metadata.get("Requires-Python", "") for package in installed}
     assert {name: bounds for name, bounds in required.items() if python not in SpecifierSet(bounds)} == {}
+
+
+def test_makefile_leaves_pins_to_the_requirements_files():
+    """An environment is installed again when its requirements file changes, and would miss a pin in the Makefile."""
+    assert re.findall(r"\b[a-z][\w-]*==?\d+\.\d\S*", (ROOT / "Makefile").read_text()) == []

@@ -1,7 +1,7 @@
 """Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION`.
 
 With `--requirements FILE` in place of the version, that file names PyTorch and further packages.
-With `--conda PYTHON`, that Python version and PyTorch's CPU build come from conda-forge, through micromamba.
+With `--conda PYTHON` in its place, micromamba installs that Python's line of requirements-conda.txt.
 Everything else is pinned by constraints.txt. Keepstep itself is not installed, so several checkouts can share one
 environment through PYTHONPATH.
 """
@@ -22,24 +22,31 @@ TEST_TOOLS = ("hypothesis", "numpy", "pytest", "pytest-timeout", "pytest-xdist")
 UNPINNED = re.compile(r"(torch|setuptools)[=<>]")  # some PyTorch releases cap setuptools
 
 
+def conda_packages(python: str) -> list[str]:
+    requirements = Path(__file__).with_name("requirements-conda.txt")
+    for line in requirements.read_text().splitlines():
+        if line.startswith(f"python={python} "):
+            return [*line.split(), "pip"]
+    sys.exit(f"{requirements} has no line for Python {python}")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
     torch = parser.add_mutually_exclusive_group(required=True)
     torch.add_argument("version", nargs="?")
     torch.add_argument("--requirements", type=Path, metavar="FILE")
-    parser.add_argument("--conda", metavar="PYTHON")
+    torch.add_argument("--conda", metavar="PYTHON")
     args = parser.parse_args()
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = [line for line in project["dependencies"] if not UNPINNED.match(line)]
     requirements += TEST_TOOLS
     pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not UNPINNED.match(line)]
-    from_conda = [f"python={args.conda}", f"pytorch={args.version}=cpu*", "pip"] if args.conda else []
+    from_conda = conda_packages(args.conda) if args.conda else []
     if from_conda:
-        pins = [
-            line for line in pins if not line.startswith("numpy=")
-        ]  # conda-forge's PyTorch brings its own
+        # conda-forge's PyTorch brings its own NumPy.
+        pins = [line for line in pins if not line.startswith("numpy=")]
     elif args.requirements:
         requirements += [
             line for line in args.requirements.read_text().splitlines() if not line.startswith("#")
