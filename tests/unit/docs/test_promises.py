@@ -14,3 +14,8 @@ def test_what_the_readme_supports_is_proven(subject):
     names = re.split(r",? and |, | or ", line.lower())
     claims = "\n".join(proof.claim.lower() for proof in read_proofs(ROOT))
     assert [name for name in names if not re.search(rf"\b{name}\b", claims)] == []
+
+
+def test_each_promise_makes_sense_without_the_row_above():
+    claims = [proof.claim for proof in read_proofs(ROOT)]
+    assert [claim for claim in claims if re.match(r"(So|Nor|That|These|It)\b", claim)] == []
