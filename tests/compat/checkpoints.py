@@ -1,4 +1,4 @@
-"""The jobs whose checkpoints a release stores. Run as a script, it records them: see CONTRIBUTING.md."""
+"""The jobs whose checkpoints a release stores. Run as a script, it records them: see README.md."""
 
 from __future__ import annotations
 

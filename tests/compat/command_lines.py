@@ -1,4 +1,4 @@
-"""Observe what command lines and pod templates do. Run as a script, it records that: see CONTRIBUTING.md.
+"""Observe what command lines and pod templates do. Run as a script, it records that: see README.md.
 
 It knows Keepstep only as `python -m keepstep`, so it works with every release.
 """

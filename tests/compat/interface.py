@@ -1,6 +1,6 @@
 """List the public interface of the importable Keepstep, one item per line.
 
-Run as a script, it records a release: see "Compatibility" in CONTRIBUTING.md.
+Run as a script, it records a release: see README.md.
 """
 
 from __future__ import annotations

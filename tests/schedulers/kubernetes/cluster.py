@@ -41,7 +41,9 @@ def running_control_plane(folder: Path) -> Iterator[psutil.Process]:
     if missing := [
         name for name in (*PROGRAMS, "ip", "openssl", "unshare", "nsenter") if not shutil.which(name)
     ]:
-        skip_or_fail("kubernetes", f"the Kubernetes tests need {', '.join(missing)}: see CONTRIBUTING.md")
+        skip_or_fail(
+            "kubernetes", f"the Kubernetes tests need {', '.join(missing)}: see tests/schedulers/README.md"
+        )
     if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
         skip_or_fail("kubernetes", "the Kubernetes tests need root, and network, mount and PID namespaces")
     command = [*UNSHARE, sys.executable, "-m", "tests.schedulers.kubernetes.control_plane", str(folder)]

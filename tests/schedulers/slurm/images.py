@@ -37,11 +37,11 @@ def container_flags(runtime: str, folder: Path) -> list[str]:
     mounts = [f"--container-mounts={path}:{path}:ro" for path in shared if _is_directory(path)]
     if runtime == "pyxis":
         if PYXIS_VARIABLE not in os.environ:
-            pytest.skip(f"needs enroot and {PYXIS_VARIABLE}: see CONTRIBUTING.md")
+            pytest.skip(f"needs enroot and {PYXIS_VARIABLE}: see tests/schedulers/README.md")
         subprocess.run(["mksquashfs", root, folder / "image.sqsh", "-quiet"], check=True)
         return [f"--container-image={folder}/image.sqsh", *mounts]
     if not shutil.which("apptainer"):
-        skip_or_fail("apptainer", "needs Apptainer: see CONTRIBUTING.md")
+        skip_or_fail("apptainer", "needs Apptainer: see tests/schedulers/README.md")
     subprocess.run(["apptainer", "--quiet", "build", folder / "image.sif", root], check=True)
     # The tests run as root, but a user's container has no capabilities.
     return [f"--container-image={folder}/image.sif", "--container-option=--no-privs", *mounts]

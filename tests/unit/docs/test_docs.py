@@ -157,3 +157,8 @@ def test_prose_has_no_term_that_a_plain_one_has_replaced(path: Path) -> None:
 
 def test_readme_is_short() -> None:
     assert (ROOT / "README.md").stat().st_size < 9000
+
+
+def test_map_of_the_tests_has_every_folder() -> None:
+    folders = {path.relative_to(ROOT).parts[1] for path in ROOT.glob("tests/*/**/*.py")}
+    assert set(re.findall(r"`(\w+)/`", read(ROOT / "tests/README.md"))) == folders
