@@ -14,7 +14,7 @@ FULL_RANKS = 2048
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
-def test_rehearsal_recovers_with_traffic_that_fits_2048_ranks(tmp_path):
+def test_simulated_job_recovers_with_traffic_that_fits_2048_ranks(tmp_path):
     output = tmp_path / "figures.json"
     subprocess.run(
         [sys.executable, ROOT / "benchmarks/large_job.py", "--quick", "--json", output], check=True
