@@ -241,7 +241,6 @@ def _compared(system: str, *, has_run_on_gpus: bool) -> str:
         f"{{{system}_lines:.0f}}",
         f"{{{system}_kill_s:.1f}} s",
         f"{{{system}_recomputed:.0f}}",
-        f"{{steady_step_ratio_{system}:.2f}}×",
         f"{{finish_ratio_{system}:.2f}}×",
         "Yes" if has_run_on_gpus else "**No**",
     )
@@ -256,8 +255,8 @@ HEADLINES = {
     "NVRx in-process restart": _compared("nvrx", has_run_on_gpus=True),
 }
 README_HEADER = (
-    "| System | Lines to change | A kill costs | Steps lost | Steady step time | Whole run | Has run on GPUs |",
-    "|---|---|---|---|---|---|---|",
+    "| System | Lines to change | A kill costs | Steps lost | Whole run | Has run on GPUs |",
+    "|---|---|---|---|---|---|",
 )
 # The manual's table of transparent mode by step time, from the figures of transparent.py.
 STEP_TIMES = {
@@ -355,11 +354,8 @@ def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
     if "transparent" in results:
         figures = results["transparent"]["figures"]
         sentence = (
-            "[Timed in turns with torchrun](docs/benchmarks.md#overhead-by-step-time), which is less noisy, "
-            f"transparent mode {describe_overhead(figures['short_step_ratio'])} "
-            f"to steps of {figures['short_step_s']:.2f} s.\n"
-            f"It {describe_overhead(figures['step_ratio'])} "
-            f"to Hugging Face Trainer's steps of {figures['step_s']:.0f} s."
+            f"On CPUs, Keepstep [{describe_overhead(figures['short_step_ratio'])} "
+            f"to steps of {figures['short_step_s']:.2f} s](docs/benchmarks.md#overhead-by-step-time)."
         )
         text = replace_block(text, "overhead", sentence)
     return text

@@ -1,4 +1,6 @@
-"""The README's quick start in model-aware mode. The five numbered lines are the only changes from plain DDP.
+"""The README's quick start in model-aware mode.
+
+The import and the five numbered lines are the only changes from plain DDP.
 
 keepstep run --nproc-per-node 2 --spares 1 examples/model_aware.py
 """

@@ -46,10 +46,11 @@ def test_rerun_changes_only_its_own_rows_and_commit() -> None:
     ]
 
 
-def test_readme_reports_an_overhead_within_the_noise_as_none() -> None:
-    figures = {"short_step_s": 0.2, "short_step_ratio": 1.16, "step_s": 4.0, "step_ratio": 0.94}
+@pytest.mark.parametrize(("ratio", "shown"), [(1.16, "adds 16%"), (0.94, "adds no measurable time")])
+def test_readme_reports_an_overhead_only_above_the_noise(ratio: float, shown: str) -> None:
+    figures = {"short_step_s": 0.2, "short_step_ratio": ratio}
     page = fill_readme.update_readme(README, {"transparent": {"figures": figures}})
-    assert "adds 16% to steps of 0.20 s" in page and "adds no measurable time to Hugging Face" in page
+    assert f"{shown} to steps of 0.20 s" in page
 
 
 def test_rerun_changes_only_its_own_headlines() -> None:
@@ -88,7 +89,6 @@ def test_readme_has_the_medians_of_the_published_comparison(system: str) -> None
     columns = {
         "Lines to change": "lines",
         "Steps lost": "recomputed",
-        "Steady step time": "steady step ÷ plain",
         "Whole run": "÷ plain",
     }
     for heading, source in columns.items():

@@ -162,3 +162,12 @@ def test_readme_is_short() -> None:
 def test_map_of_the_tests_has_every_folder() -> None:
     folders = {path.relative_to(ROOT).parts[1] for path in ROOT.glob("tests/*/**/*.py")}
     assert set(re.findall(r"`(\w+)/`", read(ROOT / "tests/README.md"))) == folders
+
+
+def test_readme_answers_a_newcomers_questions_before_the_quick_start() -> None:
+    beginning = read(ROOT / "README.md").partition("## Quick start")[0]
+    assert re.findall(r"(?m)^## (.*\?)$", beginning) == [
+        "Will it protect my job?",
+        "What does a recovery cost?",
+        "From which size does it pay?",
+    ]

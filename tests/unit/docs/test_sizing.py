@@ -159,3 +159,9 @@ def test_default_kinds_of_failure_are_those_of_llama_3():
     inputs, _ = cluster(64)
     assert inputs.crashes == share("process", "hang")
     assert inputs.host_losses == share("node", "link")
+
+
+def test_readme_has_the_sizes_from_which_protection_pays():
+    sizes = {overhead: size.removesuffix(" GPUs") for overhead, size, _ in size_rows()}
+    answer = f"**about {sizes['1%']} GPUs** if your overhead is 1%, and at {sizes['3%']} if it is 3%"
+    assert answer in (DOCS.parent / "README.md").read_text(encoding="utf-8")
