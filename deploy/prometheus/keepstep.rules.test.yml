@@ -92,6 +92,17 @@ tests:
     input_series:
       - series: 'keepstep_waiting_seconds{instance="c:1", job="keepstep"}'
         values: "0 30 90 0"
+      - series: 'keepstep_job_state{state="running", instance="c:1", job="keepstep"}'
+        values: "1 0 0 1"
+      # c:2 and c:3 train on, while a spare or a migration's target waits for storage.
+      - series: 'keepstep_waiting_seconds{instance="c:2", job="keepstep"}'
+        values: "0+60x3"
+      - series: 'keepstep_job_state{state="running", instance="c:2", job="keepstep"}'
+        values: "1x3"
+      - series: 'keepstep_waiting_seconds{instance="c:3", job="keepstep"}'
+        values: "0+60x3"
+      - series: 'keepstep_job_state{state="migrating", instance="c:3", job="keepstep"}'
+        values: "1x3"
     alert_rule_test:
       - {eval_time: 1m, alertname: KeepstepWaitingForWorker, exp_alerts: []}
       - eval_time: 2m
@@ -99,8 +110,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "Training is stalled: a rank has no worker"
-              description: "c:1 has waited for 1m 30s; at --spare-timeout the job ends with code 75."
+              summary: "Training is stalled: the job waits for a worker or for storage"
+              description: "c:1 has waited for 1m 30s. `keepstep status` says for what. If the wait times out, the job ends with code 75."
               runbook_url: docs/operations.md#alert-waiting-for-worker
       - {eval_time: 3m, alertname: KeepstepWaitingForWorker, exp_alerts: []}
 
@@ -226,9 +237,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
             exp_annotations:
-              summary: "Some ranks' state records have no backup on another node"
-              description: "c:1: 8 ranks. Recovery from the loss of their node would not be bit-identical."
-              runbook_url: docs/operations.md#alert-records-unkept
+              summary: "Some ranks' state has no backup on another node"
+              description: "c:1: 8 ranks. The loss of their node could not be recovered, or in model-aware mode not exactly."
+              runbook_url: docs/operations.md#alert-state-not-backed-up
       - {eval_time: 3m, alertname: KeepstepRanksUncovered, exp_alerts: []}
       - eval_time: 30m
         alertname: KeepstepRanksUncovered
@@ -237,7 +248,7 @@ tests:
             exp_annotations:
               summary: "Some ranks have no complete mirror"
               description: "c:1: 4 ranks. Losing the last copy of a shard would roll all ranks back."
-              runbook_url: docs/operations.md#alert-ranks-uncovered
+              runbook_url: docs/operations.md#alert-mirrors-incomplete
     promql_expr_test:
       - expr: count(ALERTS{alertname="KeepstepManyIncidents", alertstate="firing"})
         eval_time: 30m
@@ -290,7 +301,7 @@ tests:
             exp_annotations:
               summary: "The commit barrier adds over 11% to the steps of even the slowest rank of a node"
               description: "a:1: it adds 17.65% to each step."
-              runbook_url: docs/operations.md#alert-gate-slow
+              runbook_url: docs/operations.md#alert-commit-barrier-slow
 
   - interval: 1m
     input_series:
@@ -381,7 +392,12 @@ tests:
       - series: 'keepstep_directory_problems{directory="run", instance="c:1", job="keepstep"}'
         values: "0 0 1 1 0x16"
       - series: 'keepstep_checkpoint_failing{instance="c:1", job="keepstep"}'
-        values: "1x20"
+        values: "1x17 0x2"
+      # c:2 saves normally or has no --checkpoint-dir: both export 0. One save of c:3 fails, and its retry succeeds.
+      - series: 'keepstep_checkpoint_failing{instance="c:2", job="keepstep"}'
+        values: "0x20"
+      - series: 'keepstep_checkpoint_failing{instance="c:3", job="keepstep"}'
+        values: "0x13 1x3 0x2"
     alert_rule_test:
       - eval_time: 3m
         alertname: KeepstepDirectoryProblem
@@ -401,3 +417,4 @@ tests:
               summary: "Checkpoints are not being saved"
               description: "c:1: a preemption may lose the steps since the newest checkpoint."
               runbook_url: docs/operations.md#alert-checkpoint-failing
+      - {eval_time: 19m, alertname: KeepstepCheckpointFailing, exp_alerts: []}

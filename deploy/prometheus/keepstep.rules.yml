@@ -34,13 +34,14 @@ groups:
           description: "{{ $labels.instance }}: a self-check failed. `keepstep status` shows the reason and the ranks."
           runbook_url: docs/operations.md#alert-protection-off
 
+      # A spare may wait for storage while the ranks train, which is no stall.
       - alert: KeepstepWaitingForWorker
-        expr: keepstep_waiting_seconds > 60
+        expr: keepstep_waiting_seconds > 60 unless on (instance, job) keepstep_job_state{state=~"running|migrating"} == 1
         labels:
           severity: critical
         annotations:
-          summary: "Training is stalled: a rank has no worker"
-          description: "{{ $labels.instance }} has waited for {{ $value | humanizeDuration }}; at --spare-timeout the job ends with code 75."
+          summary: "Training is stalled: the job waits for a worker or for storage"
+          description: "{{ $labels.instance }} has waited for {{ $value | humanizeDuration }}. `keepstep status` says for what. If the wait times out, the job ends with code 75."
           runbook_url: docs/operations.md#alert-waiting-for-worker
 
       - alert: KeepstepIncidentOpen
@@ -87,7 +88,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Committed steps were lost: no live copy of some shard was left"
+          summary: "Committed steps were lost"
           description: "{{ $labels.instance }}: {{ $value | humanize }} committed steps were lost in the last hour."
           runbook_url: docs/operations.md#alert-steps-lost
 
@@ -116,9 +117,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Some ranks' state records have no backup on another node"
-          description: "{{ $labels.instance }}: {{ $value }} ranks. Recovery from the loss of their node would not be bit-identical."
-          runbook_url: docs/operations.md#alert-records-unkept
+          summary: "Some ranks' state has no backup on another node"
+          description: "{{ $labels.instance }}: {{ $value }} ranks. The loss of their node could not be recovered, or in model-aware mode not exactly."
+          runbook_url: docs/operations.md#alert-state-not-backed-up
 
       - alert: KeepstepRanksUncovered
         expr: keepstep_uncovered_ranks > 0
@@ -128,7 +129,7 @@ groups:
         annotations:
           summary: "Some ranks have no complete mirror"
           description: "{{ $labels.instance }}: {{ $value }} ranks. Losing the last copy of a shard would roll all ranks back."
-          runbook_url: docs/operations.md#alert-ranks-uncovered
+          runbook_url: docs/operations.md#alert-mirrors-incomplete
 
       - alert: KeepstepDirectoryProblem
         expr: keepstep_directory_problems > 0
@@ -177,7 +178,7 @@ groups:
         annotations:
           summary: "The commit barrier adds over 11% to the steps of even the slowest rank of a node"
           description: "{{ $labels.instance }}: it adds {{ $value | humanizePercentage }} to each step."
-          runbook_url: docs/operations.md#alert-gate-slow
+          runbook_url: docs/operations.md#alert-commit-barrier-slow
 
       - alert: KeepstepWebhookDropped
         expr: increase(keepstep_webhook_calls_total{outcome="dropped"}[15m]) > 0
