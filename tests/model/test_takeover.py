@@ -114,8 +114,11 @@ FAILURES = {
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = False": (CRASH, STUCK),
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, WAITS),
 }
-# The models have no transfers of shared tensors. `tests/unit/transparent/takeover/test_recovery.py` covers this function.
-NOT_MODELED = "state_to_serve: "
+# Unit tests cover these instead.
+NOT_MODELED = (
+    "state_to_serve: ",  # the models have no transfers of shared tensors
+    "after_assignment: ",  # their controller gives each vacant rank a new worker
+)
 
 
 def broken_model(world: str, mutant: str) -> Model:

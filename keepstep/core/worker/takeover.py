@@ -8,6 +8,8 @@ The recovery thread (`transparent/takeover/recovery.py`) gathers the facts and e
 2. With the recovery plan: `after_vote`.
 3. With the replay plan: `after_agreement`, and before a replay `state_to_serve`.
 
+A migration's target calls `after_assignment` during its warm-up. `nccl_abort.py` has the rules for a blocked GPU.
+
 A fact that takes a lock or a lookup is passed as a function, which is called only if the decision depends on it.
 """
 
@@ -20,6 +22,7 @@ from keepstep.core.ranks import changed_ranks
 from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.core.worker.events import RebuildState, ReceiveState, ServeState
 from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 
 REPORT_ROUNDS = 2  # the second shows whether all survivors have caught up
 _CANNOT_REPLAY = "it cannot replay the collectives that the replacement needs"
@@ -34,10 +37,17 @@ class KeepState:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Execute `keep_state`, if any, and exit. A successor on the same slot restores the rank's snapshot."""
+    """Execute `keep_state`, if any, and exit. A successor on the same slot restores the rank's snapshot.
+
+    Only `core` creates one, and a worker has no other source for its `exit_status`.
+    """
 
     reason: str
     keep_state: KeepState | None = None
+
+    @property
+    def exit_status(self) -> int:
+        return EXIT_RESTART_IN_PLACE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +124,16 @@ class RankAfterVote:
 
 
 # ---- before the vote ----------------------------------------------------------------------------
+
+
+def after_assignment(*, assigned_rank: int, warmed_up_rank: int) -> Restart | None:
+    """Restart a migration's target that is needed for another rank than the one that it has prepared for."""
+    # The script's setup has built that rank's process groups and shards, which no snapshot replaces.
+    if assigned_rank != warmed_up_rank:
+        return Restart(
+            f"it is needed for rank {assigned_rank}, but has run the script as rank {warmed_up_rank}"
+        )
+    return None
 
 
 def replaced_ranks(generation: Generation, settled: Generation, *, needs_mirror: bool) -> set[int]:

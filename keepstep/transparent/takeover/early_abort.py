@@ -2,7 +2,7 @@
 
 Until the old communicators are aborted, a stream that shares a hardware queue with a failed collective never runs.
 An abort gives invalid data to this rank's queued kernels and to its peers, so all survivors must consent first.
-See "Waits behind a blocked GPU" in `collectives/README.md`.
+`core/worker/nccl_abort.py` has the rules. See "Waits behind a blocked GPU" in `collectives/README.md`.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import time
 import traceback
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import NoReturn
 
 from torch import Tensor
 
 from keepstep import gpu_waits
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
-from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.core.worker import nccl_abort
+from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.transparent.collectives.connections.link import LINK_ERRORS, poll_scale
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
@@ -68,8 +68,10 @@ class EarlyAbort:
         with self._lock:
             if self._ended is not None or not self._reconnector.nccl_generations():
                 return
-            # A rank that has entered the commit barrier has seen all its collectives succeed.
-            self._is_exposed = self._reconnector.has_bypassed_log and self._session.machine.attempt is None
+            self._is_exposed = nccl_abort.is_script_exposed(
+                has_bypassed_log=self._reconnector.has_bypassed_log,
+                has_entered_barrier=self._session.machine.attempt is not None,
+            )
             self._ended = threading.Event()
             threading.Thread(
                 target=self._run, args=(self._ended,), name="keepstep-gpu-waits", daemon=True
@@ -100,10 +102,10 @@ class EarlyAbort:
                 store.wait([_REQUEST_KEY], timedelta(seconds=MAX_TIMEOUT_S))
                 self._consent(generation, store)
 
-        if self._is_exposed:
-            threading.Thread(target=consent_on_request, name="keepstep-consent", daemon=True).start()
-        else:
+        if nccl_abort.consents_without_request(is_exposed=self._is_exposed):
             self._consent(generation, store)
+        else:
+            threading.Thread(target=consent_on_request, name="keepstep-consent", daemon=True).start()
 
     def _consent(self, generation: Generation, store: AgentStore) -> None:
         with self._lock:
@@ -128,13 +130,7 @@ class EarlyAbort:
             is_intact = self._tensors.serving.matches_update(pieces)
             if is_intact is None:
                 is_intact = self._mirror.matches_update()
-        if is_intact is None and self._expects_abort:
-            return (
-                "NCCL had to be aborted, and the last update left no checksums to check the tensors against"
-            )
-        if is_intact is False:
-            return "the tensors no longer have the checksums of the last update"
-        return None
+        return nccl_abort.why_damaged(matches_checksums=is_intact, expects_abort=self._expects_abort)
 
     # ---- the watching thread --------------------------------------------------------------------
 
@@ -163,8 +159,8 @@ class EarlyAbort:
             self._reconnector.abort_old_communicators(with_current=self._is_emergency)
         limit_s = timeout_s(session, "abort")
         while not ended.wait(limit_s):
-            if gpu_waits.longest_s() > limit_s:
-                self._give_up(f"it is still blocked {limit_s:g} s after NCCL was aborted")
+            if restart := nccl_abort.after_early_abort(blocked_s=gpu_waits.longest_s(), limit_s=limit_s):
+                session.terminate(restart.reason, status=restart.exit_status)
 
     def _await_consents(self, limit_s: float) -> bool:
         """Return True once NCCL may be aborted, or False if no wait exceeds `limit_s` any more."""
@@ -187,13 +183,12 @@ class EarlyAbort:
         if not (used := self._reconnector.nccl_generations(only_used=True)):
             return True
         old = used[-1]  # the earlier ones were aborted before it started
-        survivors = len(set(generation.members).intersection(old.ranks))
         # The recovery thread may be blocked before it has opened this generation's store.
         with contextlib.closing(AgentStore(f"g{generation.number}/")) as store:
             store.connect(session.directory.dial_store(generation), may_reconnect=lambda: False)
             store.set(_REQUEST_KEY, "1")
             self._consent(generation, store)
-            while store.add(_consents_key(old), 0) < survivors:
+            while not nccl_abort.have_all_consented(store.add(_consents_key(old), 0), generation, old):
                 is_outdated = self._newest_generation().number != generation.number
                 if is_outdated or self._is_in_emergency() or gpu_waits.longest_s() <= limit_s:
                     return False
@@ -211,10 +206,6 @@ class EarlyAbort:
         return generation
 
     def _check_deadline(self) -> None:
-        if gpu_waits.longest_s() > (limit_s := timeout_s(self._session, "members")):
-            self._give_up(f"not all other ranks were ready for an abort of NCCL within {limit_s:g} s")
-
-    def _give_up(self, reason: str) -> NoReturn:
-        self._session.terminate(
-            f"this rank restarts without the tensors on its GPU: {reason}", status=EXIT_RESTART_IN_PLACE
-        )
+        limit_s = timeout_s(self._session, "members")
+        if restart := nccl_abort.while_awaiting_consents(blocked_s=gpu_waits.longest_s(), limit_s=limit_s):
+            self._session.terminate(restart.reason, status=restart.exit_status)

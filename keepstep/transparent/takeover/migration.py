@@ -14,7 +14,7 @@ from keepstep.core.actions import Announce, Prepare, Release, ServeMigration
 from keepstep.core.events import MigrationSourceReady, MigrationSourceStopped, MigrationTargetReady
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
-from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.core.worker.takeover import after_assignment
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.memory.shared_memory import Phase
@@ -130,9 +130,8 @@ class TransparentMigrationTarget:
             priority.restore_priority()
 
     def _check_rank(self, rank: int) -> None:
-        if rank != self._rank:
-            reason = f"it is needed for rank {rank}, but has run the script as rank {self._rank}"
-            self._session.terminate(reason, status=EXIT_RESTART_IN_PLACE)
+        if restart := after_assignment(assigned_rank=rank, warmed_up_rank=self._rank):
+            self._session.terminate(restart.reason, status=restart.exit_status)
 
     def await_switch(self) -> None:
         """Report that the warm-up is done, and return when there is a generation to join.

@@ -17,9 +17,10 @@ from torch import Tensor
 
 from keepstep import gpu_waits
 from keepstep.core.types import Generation
+from keepstep.core.worker import nccl_abort
 from keepstep.core.worker.events import ServeState
+from keepstep.core.worker.takeover import Restart
 from keepstep.errors import ProtectionError
-from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.tensors.serving.served_state import ServedState, ServedTensors
 from keepstep.transparent.tensors.storages import memory
 from keepstep.worker.session.recovery import device_transfer
@@ -203,12 +204,12 @@ class TensorSource:
                 return
             served_tensors = offered.tensors
             with gpu_waits.watched(), self._served.order.reading():
-                valid = served_tensors.is_valid()
-                if valid and (reason := served_tensors.why_damaged()):
-                    self._session.terminate(
-                        f"it cannot serve its state: {reason}", status=EXIT_RESTART_IN_PLACE
-                    )
-            if not valid:
+                action = nccl_abort.after_copy(
+                    is_offer_valid=served_tensors.is_valid(), damage_reason=served_tensors.why_damaged
+                )
+                if isinstance(action, Restart):
+                    self._session.terminate(action.reason, status=action.exit_status)
+            if isinstance(action, nccl_abort.OfferAgain):
                 self._offer(key)
                 raise OSError("the script wrote a tensor during the transfer")
             self._unguarded.update(served_tensors.values["samples"])

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from keepstep.exit_codes import EXIT_GPU_BUSY, EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.core.worker import nccl_abort
+from keepstep.exit_codes import EXIT_GPU_BUSY, EXIT_PEER_LOST
 from keepstep.worker.groups.cuda_group import SETUP_TIMEOUT
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process.cuda_graphs import (
@@ -97,11 +98,14 @@ class Monitor:
         session = self._session
         fabric = self._fabric
         if not fabric.abort_communicators(limit_s, float(os.environ[SETUP_TIMEOUT])):
-            if fabric.is_launching():
-                is_recovering = session.groups.aborted and not (session.groups.observing or session.released)
-                status = EXIT_RESTART_IN_PLACE if is_recovering else EXIT_PEER_LOST
-                session.terminate("an NCCL launch is blocked, which PyTorch cannot interrupt", status=status)
-            session.terminate(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
+            action = nccl_abort.after_failed_abort(
+                limit_s=limit_s,
+                is_launching=fabric.is_launching(),
+                is_step_aborted=session.groups.aborted,
+                is_observing=session.groups.observing,
+                is_released=session.released,
+            )
+            session.terminate(action.reason, status=action.exit_status)
         # Without groups of its own, it could only wait for an older fabric whose abort is deferred.
         if fabric.groups and not fabric.drain(limit_s):
             text = f"{fabric.device} is still busy {limit_s:g} s after NCCL was aborted"

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from keepstep import gpu_waits
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives.operations.log import CollectiveLog
 from keepstep.transparent.takeover import early_abort
 from keepstep.worker.session.watchers import stall_watch
@@ -93,8 +94,19 @@ def test_survivor_restarts_without_an_abort_if_a_peer_never_consents(survivor) -
     survivor.session.link.welcome.timeouts["members"] = 0.01
     survivor.abort.begin()
     with gpu_waits.watched():
-        wait_until(lambda: survivor.session.terminate.called, 10, "the exit")
+        wait_until(lambda: survivor.session.terminate.call_args, 10, "the exit")
     assert not survivor.reconnector.abort_old_communicators.called
+    assert survivor.session.terminate.call_args.kwargs == {"status": EXIT_RESTART_IN_PLACE}
+
+
+def test_survivor_restarts_if_the_abort_does_not_free_its_gpu(survivor) -> None:
+    survivor.session.link.welcome.timeouts["abort"] = 0.01
+    survivor.store.add(CONSENTS, 1)
+    survivor.abort.begin()
+    with gpu_waits.watched():
+        wait_until(lambda: survivor.session.terminate.call_args, 10, "the exit")
+    assert survivor.reconnector.abort_old_communicators.called
+    assert survivor.session.terminate.call_args.kwargs == {"status": EXIT_RESTART_IN_PLACE}
 
 
 def test_recovery_waits_for_a_delivery_under_a_deadline() -> None:
