@@ -41,6 +41,7 @@ from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.shutdown import INTERNAL_ERROR_END, ShutdownCoordinator, crash_message
 from keepstep.core import actions as act
 from keepstep.core import events as evt
+from keepstep.core.causes import EndCause
 from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
@@ -279,7 +280,13 @@ class Controller:
         return self._places.get(worker, (None, None))[1]
 
     def request_stop(
-        self, signal_name: str = "", *, hard: bool = False, refusal: str = "", reason: str = ""
+        self,
+        signal_name: str = "",
+        *,
+        hard: bool = False,
+        refusal: str = "",
+        reason: str = "",
+        cause: EndCause | None = None,
     ) -> None:
         """Stop the job gracefully, or immediately if `hard` is set or it is already stopping. See
         `StopRequested`.
@@ -289,7 +296,9 @@ class Controller:
         if self._end is not None:
             return
         self.replicator.release()
-        self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal, reason=reason))
+        self._put(
+            evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal, reason=reason, cause=cause)
+        )
 
     async def request(self, event: Request) -> str | None:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""

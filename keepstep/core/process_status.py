@@ -7,7 +7,6 @@ import signal
 
 from keepstep import exit_codes
 
-OUT_OF_MEMORY = "the kernel ran out of memory"  # stored in ledgers and matched by `accounting.classify`
 # With these codes Keepstep ends a worker for its own reasons, or because of another process.
 KEEPSTEP_EXITS = (
     exit_codes.EXIT_INTERNAL,
@@ -19,10 +18,12 @@ KEEPSTEP_EXITS = (
     exit_codes.EXIT_PEER_LOST,
     exit_codes.EXIT_GPU_BUSY,
 )
+# Ends the error with which Keepstep times out a collective. Ledgers store it, so it cannot change.
+RANKS_MISSING = "not all ranks have arrived"
 _PEER_ERROR = re.compile(
     r"gloo.*(Connection (reset|refused)|Broken pipe|Read error|Write error|Socket closed|Timed out)"
     r"|Connection closed by peer|ncclRemoteError|remote process exited|Dist(Network|Store)Error"
-    r"|not all ranks have arrived",
+    rf"|{RANKS_MISSING}",
     re.IGNORECASE,
 )
 
@@ -41,7 +42,7 @@ def exit_code_of(status: int | None) -> int:
 
 def describe_status(status: int | None, oom_killed: bool = False) -> str:
     """Describe a process status, which is None if the exit was not observed."""
-    why = f" ({OUT_OF_MEMORY})" if oom_killed else ""
+    why = " (the kernel ran out of memory)" if oom_killed else ""
     if status is None:
         return "is gone" + why
     if status >= 0:

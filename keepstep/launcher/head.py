@@ -38,6 +38,7 @@ from keepstep.controller.api.server import Server, bind
 from keepstep.controller.controller import Controller
 from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
+from keepstep.core.causes import EndCause
 from keepstep.core.faults import marker_name, read_faults
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.origin import JobOrigin
@@ -415,7 +416,7 @@ class _Job:
             if isinstance(error, UsageError) and self._resumed is None:  # training has not started
                 self.controller.request_stop(hard=True, refusal=str(error))
             elif not has_joined and self._resumed is None:  # the job would wait for this node in vain
-                self.controller.request_stop(hard=True, refusal=reason)
+                self.controller.request_stop(hard=True, refusal=reason, cause=EndCause.AGENT_FAILED)
             else:
                 self.terminal.log_line(reason, "error")
         finally:

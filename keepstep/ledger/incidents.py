@@ -58,9 +58,8 @@ class IncidentIndex:
             return
         found = self._incidents.setdefault(number, {"number": number, "state": "open", "time_s": time_s})
         phase, phases = body.get("phase"), dict(found.get("phases_s", {}))
-        if (
-            "bit_exact" in body
-        ):  # a complete body, which lacks this key once the recovery is known to be inexact
+        if "bit_exact" in body:
+            # This body is complete, and lacks "unverified" once the recovery is known to be inexact.
             found.pop("unverified", None)
         found.update({key: value for key, value in body.items() if key not in ("incident", "phases_s")})
         phases.update(body.get("phases_s") or {})

@@ -20,6 +20,7 @@ from keepstep.monitor.source import NotHereError, Place, Source
 
 MAX_WAITING = 2048  # queued signals; the oldest are dropped first
 MAX_SIGNALS = 256  # per message
+_REQUIRES = "requires"  # begins the status of a source that this machine lacks
 MAX_SIGNALS_PER_POLL = 1024
 DEADLINE_S = 20.0
 POLL_S = 1.0
@@ -105,7 +106,7 @@ class SourceRunner:
 
     def _report_status(self, source: str, severity: str, detail: str) -> None:
         """Report the status of a source itself."""
-        if severity != "info" or (detail.startswith("requires") and source in self._asked):
+        if severity != "info" or (detail.startswith(_REQUIRES) and source in self._asked):
             self._log_line(f"health source {source}: {detail}", "warning")
         else:
             log.info("health source %s: %s", source, detail)
@@ -154,7 +155,7 @@ class _Runner:
                 self._poll()
                 self.stop.wait(self.source.interval_s)
         except NotHereError as error:
-            self._report_status(self.source.name, "info", f"requires {error}")
+            self._report_status(self.source.name, "info", f"{_REQUIRES} {error}")
         except Exception as error:
             log.debug("health source %s", self.source.name, exc_info=True)
             self._report_status(self.source.name, "warn", f"cannot start: {_describe(error)}")

@@ -92,6 +92,12 @@ def test_released_exclusions_apply_until_they_expire(monkeypatch: pytest.MonkeyP
     assert record.read(warn=pytest.fail) == {}
 
 
+def test_released_failures_keep_their_classification() -> None:
+    rows = json.loads(cli("guarantee report run/ledger.sqlite --json"))["incidents"]
+    found = [(row["cause"], row["confidence"], row["outcome"], row["resolved"]) for row in rows]
+    assert found == [("host", "low", "rebuilt from a replica", True)] * 2
+
+
 def test_released_ledger_verifies() -> None:
     cli("guarantee verify run/ledger.sqlite")
     standalone = [sys.executable, "-I", "-S", verify_ledger.__file__, "run/ledger.sqlite"]

@@ -28,6 +28,7 @@ from keepstep.controller.api.asgi import admit
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.api.changes import ChangeQueue
 from keepstep.controller.metrics import CONTENT_TYPE
+from keepstep.core.causes import STOP_CAUSES, EndCause
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.escaping import has_controls
 from keepstep.wire.transport.auth import read_token
@@ -77,7 +78,7 @@ def build_app(
 
     async def stop(request: Request) -> Response:
         hard, reason = await _parse_stop(request)
-        controller.request_stop(API_STOP, hard=hard, reason=reason)
+        controller.request_stop(API_STOP, hard=hard, reason=reason, cause=_parse_stop_cause(request))
         return JsonResponse({"stopping": True, "hard": hard}, status_code=202)
 
     changes = ChangeQueue(controller)
@@ -117,6 +118,16 @@ async def _parse_stop(request: Request) -> tuple[bool, str]:
     if not isinstance(reason, str) or len(reason) > migration.MAX_TEXT or has_controls(reason):
         raise HTTPException(400, f"reason must be a line of at most {migration.MAX_TEXT} characters")
     return value.get("hard", False), reason
+
+
+def _parse_stop_cause(request: Request) -> EndCause | None:
+    """Return the optional `cause` in the query. An unknown one is rejected with 400."""
+    cause = request.query_params.get("cause")
+    if cause is None:
+        return None
+    if cause not in STOP_CAUSES:
+        raise HTTPException(400, f"cause must be one of {', '.join(STOP_CAUSES)}")
+    return EndCause(cause)
 
 
 async def error_response(request: Request, error: Exception) -> Response:

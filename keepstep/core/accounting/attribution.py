@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from keepstep.core.accounting.classify import FailureRecord
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
-from keepstep.core.state.scheduling.migrations import DRAIN_PREFIX, POLICY
 
 REPEAT_S = 24 * 3600.0
-_KILLED = re.compile(r" was declared lost: (.*) at step \d+ \(generation \d+\)$")  # by the policy
 
 
 @dataclass(slots=True, kw_only=True)
@@ -28,8 +25,7 @@ class Attribution:
     """Follows the notes of one ledger, in order, and explains its incidents."""
 
     def __init__(self) -> None:
-        self._decisions: dict[str, _Decision] = {}  # the latest, by reason
-        self._drained_by: dict[str, str] = {}  # the latest requester, by node
+        self._decisions: dict[int, _Decision] = {}  # by number
         self._in_maintenance: set[str] = set()
         self._lost_in_maintenance: dict[Any, bool] = {}  # by worker
         self._warned: dict[str, tuple[int | None, float]] = {}  # warning -> its first incident, latest time
@@ -38,13 +34,11 @@ class Attribution:
         match body.get("about"):
             case "policy" if not body.get("dry_run"):
                 signal = body["signal"]
-                self._decisions[str(body["reason"])] = _Decision(signal=signal, meaning=meaning_of(signal))
+                self._decisions[body["decision"]] = _Decision(signal=signal, meaning=meaning_of(signal))
             case "drain":
-                node, by = str(body["node"]), str(body.get("by"))
-                self._drained_by[node] = by
-                decision = self._decision(str(body.get("reason"))) if by == POLICY else None
+                decision = self._decisions.get(body["decision"])
                 if decision is None or decision.meaning is not Meaning.FAULT:
-                    self._in_maintenance.add(node)
+                    self._in_maintenance.add(str(body["node"]))
             case "undrain" | "worker":
                 self._in_maintenance.discard(str(body["node"]))
 
@@ -63,33 +57,16 @@ class Attribution:
     def _decisions_behind(self, record: FailureRecord) -> list[_Decision]:
         """Return the decisions that rebuilt or migrated its ranks.
 
-        The death of another rank during a migration is not attributed to them, and neither is a request that
-        merely quotes one.
+        The death of another rank during a migration is not attributed to them.
         """
         lost = {victim.get("rank") for victim in record.victims}
-        found = [self._killed_by(victim) for victim in record.victims]
-        found += [
-            self._decision(str(move.get("reason")))
-            for move in record.moves
-            if self._requester(move) == POLICY and (not lost or move.get("rank") in lost)
-        ]
-        return [one for one in found if one is not None]
-
-    def _killed_by(self, victim: Mapping[str, Any]) -> _Decision | None:
-        found = _KILLED.search(str(victim.get("reason"))) if victim.get("cause") == "hardware" else None
-        return None if found is None else self._decisions.get(found[1])
-
-    def _requester(self, move: Mapping[str, Any]) -> str:
-        by = str(move.get("by"))
-        return self._drained_by.get(by.removeprefix(DRAIN_PREFIX), by) if by.startswith(DRAIN_PREFIX) else by
-
-    def _decision(self, reason: str) -> _Decision | None:
-        """Return the decision whose reason this is, alone or after a prefix that ends with a colon."""
-        return self._decisions.get(reason) or self._decisions.get(reason.partition(": ")[2])
+        moves = [move for move in record.moves if not lost or move.get("rank") in lost]
+        numbers = [subject["decision"] for subject in (*record.victims, *moves)]
+        return [self._decisions[number] for number in numbers if number in self._decisions]
 
     def _was_planned(self, victim: Mapping[str, Any]) -> bool:
         """Return whether the victim's node was in maintenance, or the policy killed it without a fault."""
-        if (decision := self._killed_by(victim)) is not None:
+        if (decision := self._decisions.get(victim["decision"])) is not None:
             return decision.meaning is not Meaning.FAULT
         drained = victim.get("node") in self._in_maintenance
         return self._lost_in_maintenance.setdefault(victim.get("worker"), drained)

@@ -3,8 +3,7 @@ result.
 
 docs/reference/guarantee.md states these rules for users. Doubt never raises the rate: what lost
 progress counts unless the script demonstrably caused it, and what lost none counts only if something failed.
-The values of `Cause` and `FailureOutcome`, and the strings matched here, appear in ledgers and reports and cannot
-change.
+The values of `Cause` and `FailureOutcome` appear in ledgers and reports and cannot change.
 """
 
 from __future__ import annotations
@@ -17,12 +16,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
+from keepstep.core.causes import EndCause, KilledBy
 from keepstep.core.detection.rule import Symptom
 from keepstep.core.policy.rules import SCHEDULERS
 from keepstep.core.policy.xids import APPLICATION
-from keepstep.core.process_status import KEEPSTEP_EXITS, OUT_OF_MEMORY, is_peer_error
-from keepstep.core.scheduling.requeue import PREEMPTED, TIME_LIMIT
-from keepstep.core.state.checkpoints import UNSAVED
+from keepstep.core.process_status import KEEPSTEP_EXITS, is_peer_error
 from keepstep.core.state.incident import (
     CHECKPOINT,
     EXCEPTION,
@@ -34,7 +32,6 @@ from keepstep.core.state.incident import (
     WARM_UP,
     loss_is_upper_bound,
 )
-from keepstep.core.state.lifecycle import STOPPED_BECAUSE
 from keepstep.core.state.scheduling.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -45,15 +42,8 @@ MAX_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
 _HARDWARE_ERROR = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
-# Keepstep's own reasons to stop a Slurm job, which look like a user's request in the ledger.
-_OWN_STOP = re.compile(
-    rf"{STOPPED_BECAUSE}(the batch host \S+ is lost|no node is running|no node has joined)"
-)
 # These end a job like a usage error, but the user has made no mistake.
-_OWN_REJECTION = re.compile(r"the agent failed: |no checkpoint in .* can be loaded")
-# Up to release 0.5.0, only a victim's reason named these two suspicions.
-_STALLED_GPU = "is considered failed (a kernel is stuck"
-_INACTIVE_RANK = "no CPU, I/O or collective activity"
+_OWN_REJECTIONS = (EndCause.AGENT_FAILED, EndCause.CHECKPOINTS_UNLOADABLE)
 
 
 class Cause(enum.StrEnum):
@@ -152,6 +142,11 @@ class FailureRecord:
     @property
     def victims(self) -> Sequence[Mapping[str, Any]]:
         return self.incident.get("victims") or ()
+
+    @property
+    def killed_by(self) -> str | None:
+        """The `KilledBy` of the first victim, whose failure is the incident's cause."""
+        return self.victims[0].get("killed_by") if self.victims else None
 
     @property
     def suspicion(self) -> Mapping[str, Any]:
@@ -294,9 +289,7 @@ def _was_only_inactive(record: FailureRecord) -> bool:
     """Return whether running ranks were killed before the script's timeout, and nothing else was lost."""
     if not record.victims or any(victim.get("cause") != "suspicion" for victim in record.victims):
         return False
-    if record.suspicion:
-        return record.suspicion.get("symptom") == Symptom.INACTIVE and not record.suspicion.get("timed_out")
-    return all(_INACTIVE_RANK in str(victim.get("reason")) for victim in record.victims)
+    return record.suspicion.get("symptom") == Symptom.INACTIVE and not record.suspicion.get("timed_out")
 
 
 def _failure_at_stop(record: FailureRecord) -> str | None:
@@ -304,9 +297,8 @@ def _failure_at_stop(record: FailureRecord) -> str | None:
     reason = str(record.end.get("reason", ""))
     if record.stalled_at_stop_s:
         return f"no step for {record.stalled_at_stop_s:.0f} s, then {reason}"
-    return (
-        reason if record.end.get("by") == "stop" and (UNSAVED in reason or _OWN_STOP.match(reason)) else None
-    )
+    has_failed = record.end.get("save_failed") or record.end.get("cause") == EndCause.NODES_MISSING
+    return reason if record.end.get("by") == "stop" and has_failed else None
 
 
 _NO_FAULT = {
@@ -420,7 +412,7 @@ def _cause(record: FailureRecord) -> Finding:
             return Cause.OPERATOR, HIGH, reason
         case "resize":
             return Cause.SCHEDULER, MEDIUM, reason
-        case "hardware" if _STALLED_GPU not in reason:
+        case "hardware" if record.killed_by != KilledBy.STALL_WATCH:
             return Cause.HARDWARE, MEDIUM, reason
         case "node":
             return Cause.HOST, MEDIUM, reason
@@ -451,11 +443,11 @@ def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     reason, by = str(end.get("reason", "")), end.get("by")
     if by == "script":
         return _cause_of_exception(reason)
-    if by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS and not _OWN_REJECTION.match(reason):
+    if by == "usage" and int(end.get("steps", 0)) <= SETUP_STEPS and end.get("cause") not in _OWN_REJECTIONS:
         return Cause.SOFTWARE, HIGH, reason
     if by != "stop":
         return Cause.UNKNOWN, LOW, reason
-    by_scheduler = reason.removeprefix(STOPPED_BECAUSE).startswith((TIME_LIMIT, PREEMPTED))
+    by_scheduler = end.get("cause") in (EndCause.TIME_LIMIT, EndCause.PREEMPTED)
     return Cause.SCHEDULER if by_scheduler else Cause.OPERATOR, HIGH, reason
 
 
@@ -466,9 +458,8 @@ def _cause_of_exception(reason: str) -> Finding:
 
 def _failed_by_itself(victim: Mapping[str, Any]) -> bool:
     """Return whether a victim's own code failed. SIGKILL comes from outside, and Keepstep also ends workers."""
-    reason = str(victim.get("reason"))
     if victim.get("cause") == "hardware":
-        return not (_STALLED_GPU in reason or " was declared lost: " in reason or is_peer_error(reason))
+        return not victim.get("killed_by") and not is_peer_error(str(victim.get("reason")))
     return victim.get("cause") == "death" and victim.get("status") not in (-signal.SIGKILL, *KEEPSTEP_EXITS)
 
 
@@ -514,7 +505,7 @@ def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:
 
 def _cause_of_death(record: FailureRecord, reason: str) -> Finding:
     """Classify a death by its exit status."""
-    if OUT_OF_MEMORY in reason:
+    if record.killed_by == KilledBy.OOM_KILLER:
         return Cause.HOST, MEDIUM, reason
     status = record.victims[0].get("status") if record.victims else None
     if status is None or status in KEEPSTEP_EXITS:

@@ -13,6 +13,7 @@ from typing import Any
 
 from keepstep.core.accounting.attribution import Attribution
 from keepstep.core.accounting.classify import FailureRecord
+from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.incident import REFUTED_NOTE
 from keepstep.core.state.launch import STEPS_UNKNOWN
 
@@ -90,8 +91,9 @@ def read_history(lines: Iterable[Line], as_of_s: float, *, controller_gone: bool
         controller_gone: No controller is running for this ledger.
     """
     reader = _Reader()
-    for line in lines:
-        reader.take(*line)
+    upgrader = EntryUpgrader()
+    for sequence, time_s, kind, body in lines:
+        reader.take(sequence, time_s, kind, upgrader.upgrade(kind, body))
     return reader.finish(as_of_s, controller_gone)
 
 

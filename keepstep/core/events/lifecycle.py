@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from keepstep.core.causes import EndCause
 from keepstep.core.message import Event, ExitReason, GenerationEvent, ResentEvent, message
 
 # ---- the end of a script --------------------------------------------------------------------------
@@ -142,12 +143,14 @@ class StopRequested(Event):
 
     `signal` is the signal's name, and `hard` skips the grace period. `refusal` is a usage error, set when the
     launcher stops a job whose options cannot work. `reason` is the one that a request to the API has given.
+    `cause` goes into the ledger's end entry.
     """
 
     signal: str = ""
     hard: bool = False
     refusal: str = ""
     reason: str = ""
+    cause: EndCause | None = None
 
 
 @message("Ticked")

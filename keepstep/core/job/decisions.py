@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from keepstep.core.causes import EndCause
 from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
@@ -244,7 +245,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     vacant = vacant_ranks(newest, gone, state.moves.retired)
     if vacant and (why := why_outage_is_fatal(state)):
         # A rollback would need the same files.
-        give_up(state, EXIT_TEMPFAIL, why_not_recovered(state, why), now_s)
+        give_up(state, EXIT_TEMPFAIL, why_not_recovered(state, why), now_s, cause=EndCause.STORAGE_FAILED)
         return
     if vacant and pause_for_storage(state, now_s):
         return

@@ -17,6 +17,7 @@ from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.job.scheduling.probation import apply_probation, clear_probation
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.checkpoints import LastSave
+from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import ITEM_NOTE, incident_from_body
 from keepstep.core.state.job_state import JobState
@@ -28,7 +29,7 @@ from keepstep.core.state.protection.script_restarts import ScriptRestarts
 from keepstep.core.state.scheduling.backfill import backfill_from_body
 from keepstep.core.state.scheduling.exclusions import EXCLUSION
 from keepstep.core.state.scheduling.gpus import GpuLayout
-from keepstep.core.state.scheduling.migrations import POLICY, Migration, MigrationStage
+from keepstep.core.state.scheduling.migrations import OWN_AGENT, POLICY, Migration, MigrationStage
 from keepstep.core.state.suspicions import GivenUpNode
 
 
@@ -39,8 +40,9 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
     """
     open_incident: Mapping[str, Any] | None = None
     lost: dict[str, bool] = {}  # by node
+    upgrader = EntryUpgrader()
     for entry in entries:
-        body = entry.body
+        body = upgrader.upgrade(entry.kind, entry.body)
         match entry.kind:
             case "job":
                 state.lifecycle.begin()
@@ -187,7 +189,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float
             if state.spare_pool.probations.is_drained(str(body["node"])):
                 clear_drain(state, str(body["node"]))
             state.moves.draining[str(body["node"])] = str(body["reason"])
-            if body["by"] == "its agent":
+            state.moves.drain_decisions[str(body["node"])] = body["decision"]
+            if body["by"] == OWN_AGENT:
                 state.moves.leaving.add(str(body["node"]))
             if body["by"] == POLICY:
                 state.moves.by_policy.add(str(body["node"]))
@@ -264,6 +267,7 @@ def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:
         by=str(body["by"]),
         unit=str(body["unit"]),
         to=str(body["to"]),
+        decision=body["decision"],
         asked_s=UNDATED,
     )
     if state.moves.by_rank[rank].is_manual:

@@ -464,6 +464,7 @@ class JobMachine:
             return
         worker.step, worker.phase = max(worker.step, event.step), event.phase
         worker.machine_error = event.machine_error
+        worker.oom_killed = event.oom_killed
         advance_published(state, event.worker, event.published)
         text, evidence_s = describe_status(event.status, event.oom_killed), event.first_evidence_s
         process_lost(state, worker, event.status, text, now_s, "death", evidence_s, gone=event.gone)

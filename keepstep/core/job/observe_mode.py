@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from keepstep.core.causes import KilledBy
 from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.protection.placement import choose_replacements, group_of
 from keepstep.core.process_status import exit_code_of
@@ -118,6 +119,7 @@ def victim_of(
         step=worker.step,
         status=worker.status,
         lost_s=lost_s,
+        killed_by=KilledBy.OOM_KILLER if worker.oom_killed else None,
     )
 
 

@@ -8,6 +8,7 @@ has abandoned them, or the script continues from its own. Checkpoints with NaN w
 from __future__ import annotations
 
 from keepstep.core.actions import FindCheckpoints
+from keepstep.core.causes import EndCause
 from keepstep.core.checkpoints.types import StoredCheckpoint
 from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChosen
 from keepstep.core.job.checkpointing.changes import collect_changes, report_changes
@@ -47,7 +48,7 @@ def candidates_are_known(state: JobState, now_s: float) -> bool:
     search = checkpoints.search
     if now_s >= search.until_s:
         reason = f"{node} did not list {spec.directory} within --checkpoint-timeout ({spec.timeout_s:g} s)"
-        state.end(EXIT_TEMPFAIL, reason, now_s)
+        state.end(EXIT_TEMPFAIL, reason, now_s, cause=EndCause.STORAGE_FAILED)
     elif node != search.node or now_s >= search.repeat_s:
         search.node, search.repeat_s = node, now_s + REPEAT_S
         state.actions.append(FindCheckpoints(node=node, serial=search.serial, abandon=checkpoints.abandons))
@@ -102,7 +103,7 @@ def choose(state: JobState, now_s: float) -> None:
             end_as_asked(state, checkpoints.early_exit, now_s)
         elif checkpoints.rejected:
             reason = f"no checkpoint in {directory} can be loaded. {ANOTHER_DIRECTORY}"
-            state.end(EXIT_USAGE, reason, now_s, by="usage")
+            state.end(EXIT_USAGE, reason, now_s, by="usage", cause=EndCause.CHECKPOINTS_UNLOADABLE)
         elif not checkpoints.started:
             state.log(f"{directory} has no checkpoint yet: starting at step 0")
     elif state.config.min_nodes and state.config.transparent and _needs_its_own_size(state, chosen):

@@ -109,6 +109,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "moves": [move.body() for _, move in sorted(state.moves.by_rank.items())],
         "fill": [job.body() for job in state.fill.jobs.values()],
         "draining": dict(state.moves.draining),
+        "leaving": sorted(state.moves.leaving),
         "verdicts": list(state.policy.verdicts.values()),
         "kept_out": [{"node": node, "slot": slot} for node, slot in sorted(state.members.quarantined)],
         "exit_code": state.lifecycle.over.exit_code if state.lifecycle.over else None,

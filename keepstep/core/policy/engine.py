@@ -115,6 +115,7 @@ class PolicyEngine:
     moved: dict[tuple[str, int], tuple[float, Place]] = field(default_factory=dict)
     recurred: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
+    last_decision: int = 0  # the number of the newest decision in the ledger
     # Signals deferred during setup.
     deferred: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from keepstep.core.causes import EndCause
 from keepstep.exit_codes import EXIT_TEMPFAIL
 
 MAX_REQUEUES_WITHOUT_PROGRESS = 2
-# Why the scheduler's side stops a healthy job. Ledgers store these texts, and the guarantee matches them.
-TIME_LIMIT = "the time limit is near"
-PREEMPTED = "the job is preempted"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +17,7 @@ class JobEnd:
 
     exit_code: int
     by: str = ""
+    cause: str | None = None
 
 
 def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str | None:
@@ -32,7 +31,9 @@ def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str | None:
         return "the controller is lost"
     if end.by == "stop":
         return stopped_for or None
-    return "it ran out of nodes" if end.exit_code == EXIT_TEMPFAIL and not end.by else None
+    if end.exit_code != EXIT_TEMPFAIL or end.by:
+        return None
+    return "its storage is failing" if end.cause == EndCause.STORAGE_FAILED else "it ran out of nodes"
 
 
 def is_stalled(checkpoints: Sequence[str]) -> bool:

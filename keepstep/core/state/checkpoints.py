@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from keepstep.core.actions import SaveFromMemory
+from keepstep.core.causes import EndCause
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 from keepstep.core.events import OwnCheckpointChecked
 from keepstep.core.state.lifecycle import PendingExit
@@ -16,7 +17,13 @@ from keepstep.core.types import Lineage
 NOTE = "checkpoint"  # `about` of the ledger's notes
 MAX_CLOSED_SAVES = 16
 
-UNSAVED = "the last step could not be saved"  # in a job's end entry, where the guarantee looks for it
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LastSaveOutcome:
+    """How a last save has ended. `text` is a clause for the job's last line."""
+
+    is_saved: bool
+    text: str
 
 
 @dataclass(slots=True, kw_only=True)
@@ -102,11 +109,12 @@ class LastSave:
         signal: The stop signal to forward afterwards; empty if the job is giving up.
         stop_reason: As `StopRequested.reason`.
         by: As in `JobState.end`.
+        cause: As in `JobState.end`.
         resolution: That of the open incident, if the job ends afterwards.
         ending: The script's failure, whose handling continues afterwards.
         needs_replicas: A rank may have failed within its update, so its mirror is not trusted.
         may_not_resume: A replacement could not restore a snapshot of this job, so its steps count as lost.
-        outcome: How the save ended, as a clause for the job's last line.
+        outcome: None until the save has ended.
         is_repeat: An earlier controller began the emergency save, and may have left files under its name.
     """
 
@@ -116,6 +124,7 @@ class LastSave:
     stop_reason: str = ""
     until_s: float = math.inf
     by: str = ""
+    cause: EndCause | None = None
     resolution: str = "unresolved"
     ending: PendingExit | None = None
     rolls_back: bool = False
@@ -123,7 +132,7 @@ class LastSave:
     may_not_resume: bool = False
     emergency_save: EmergencySaveOffers | None = None
     memory_save: MemorySave | None = None
-    outcome: str = ""
+    outcome: LastSaveOutcome | None = None
     shrinks: bool = False
     is_repeat: bool = False
 
@@ -134,7 +143,16 @@ class LastSave:
 
     def body(self) -> dict[str, Any]:
         """Return the fields with which a new controller repeats the save."""
-        names = ("exit_code", "reason", "by", "resolution", "rolls_back", "needs_replicas", "may_not_resume")
+        names = (
+            "exit_code",
+            "reason",
+            "by",
+            "cause",
+            "resolution",
+            "rolls_back",
+            "needs_replicas",
+            "may_not_resume",
+        )
         return {name: getattr(self, name) for name in names}
 
 

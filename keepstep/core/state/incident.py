@@ -124,11 +124,8 @@ CAUSES = (
     REHEARSAL,
 )
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
-_MAY_CORRUPT = (
-    "hardware",
-    "complaint",
-    EXCEPTION,
-)  # causes that may come with wrong values in the failed step
+# These causes may come with wrong values in the failed step.
+_MAY_CORRUPT = ("hardware", "complaint", EXCEPTION)
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: the job restarted or ended because the script failed
 TRACEBACK = "traceback"  # key of `evidence`: that of the first exception that was retried
@@ -173,6 +170,8 @@ class Victim:
             seen.
         lost_s: Time of the first evidence on the caller's clock. None if it did not fail or the time is
             unknown.
+        killed_by: A value of `KilledBy`, if one applies.
+        decision: The number of the policy's decision that has killed it.
     """
 
     worker: int
@@ -183,6 +182,8 @@ class Victim:
     step: int = 0
     status: int | None = None
     lost_s: float | None = None
+    killed_by: str | None = None
+    decision: int | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -413,6 +414,8 @@ class Incident:
                     "step": victim.step,
                     "status": victim.status,
                     "lost_s": victim.lost_s,
+                    "killed_by": victim.killed_by,
+                    "decision": victim.decision,
                 }
                 for victim in self.victims
             ],

@@ -25,6 +25,7 @@ from keepstep.core.actions import (
     StandBy,
     StartWorker,
 )
+from keepstep.core.causes import EndCause
 from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.ranks import changed_ranks
@@ -37,7 +38,7 @@ from keepstep.core.state.attempts import (
     StorageOutage,
 )
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
-from keepstep.core.state.checkpoints import UNSAVED, CheckpointState
+from keepstep.core.state.checkpoints import CheckpointState
 from keepstep.core.state.incident import (
     ITEM_NOTE,
     MAX_REPEATED_ITEMS,
@@ -720,11 +721,22 @@ class JobState:
         elif self.lifecycle.ending is None:
             self.lifecycle.begin_ending(PendingExit(exit_code=exit_code, reason=reason, until_s=now_s, by=by))
 
-    def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "", signal: str = "") -> None:
+    def end(
+        self,
+        exit_code: int,
+        reason: str,
+        now_s: float,
+        *,
+        by: str = "",
+        signal: str = "",
+        cause: EndCause | None = None,
+        save_failed: bool = False,
+    ) -> None:
         """End the job immediately.
 
         `by` is "script" (script error), "exit" (an exit code without other evidence), "usage" (usage error), "stop"
-        or "keepstep". `signal` names what requested a stop.
+        or "keepstep". `signal` names what requested a stop, and `save_failed` says that the save before it has
+        failed. Readers of the ledger take the cause from these and from `cause`, never from `reason`.
         """
         if self.lifecycle.over is not None:
             return
@@ -738,7 +750,9 @@ class JobState:
         if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"
             reason = f"--require-protection is set, and the job was never protected: {reason}"
-        body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
+        body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by, "cause": cause}
+        if save_failed:
+            body["save_failed"] = True
         # Without --checkpoint-dir, a script that is stopped has usually saved its own state.
         is_planned = self.config.checkpoints is None and by == "stop"
         unsaved_steps = (
@@ -749,7 +763,7 @@ class JobState:
         elif self.protection.no_commit_reason and not is_planned:
             body[STEPS_UNKNOWN] = True
         self.persist("end", body | ({"signal": signal} if signal else {}))
-        level = "warning" if by == "stop" and UNSAVED not in reason else "error"
+        level = "warning" if by == "stop" and not save_failed else "error"
         if exit_code == 0 or signal == API_STOP:
             level = "info"
         self.log(reason, "debug" if reason == FINISHED else level)  # the launcher's last line says so

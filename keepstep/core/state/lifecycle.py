@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from keepstep.core.actions import EndJob
+from keepstep.core.causes import EndCause
 
 FINISHED = "all ranks have finished"  # the reason of an ordinary end
-STOPPED_BECAUSE = "stopped because "  # precedes the reason that a request has given; the guarantee reads it
 
 
 class JobPhase(Enum):
@@ -43,8 +43,8 @@ class JobPhase(Enum):
 class PendingExit:
     """A pending exit with `exit_code`, no later than `until_s`.
 
-    `awaits` is the worker whose exit status becomes the job's, if any, unless it `keeps_exit_code`. For `by` and
-    `signal`, see `JobState.end`.
+    `awaits` is the worker whose exit status becomes the job's, if any, unless it `keeps_exit_code`. For `by`,
+    `signal`, `cause` and `save_failed`, see `JobState.end`.
     """
 
     exit_code: int
@@ -55,6 +55,8 @@ class PendingExit:
     follows_save: bool = False  # the survivors have already been asked to save
     by: str = ""
     signal: str = ""
+    cause: EndCause | None = None
+    save_failed: bool = False
 
 
 @dataclass(slots=True, kw_only=True)

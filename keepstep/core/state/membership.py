@@ -89,6 +89,7 @@ class Worker:
         "machine_error",
         "node",
         "number",
+        "oom_killed",
         "phase",
         "pid",
         "readiness",
@@ -110,6 +111,7 @@ class Worker:
         self.status: int | None = None
         self.phase = ""  # phase of its main thread at exit
         self.machine_error = ""  # see `WorkerExited`
+        self.oom_killed = False
         self.finished = False
         self.released = False
         self._stage = WorkerStage.STARTING

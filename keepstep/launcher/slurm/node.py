@@ -18,6 +18,7 @@ from pathlib import Path
 
 from keepstep import clock
 from keepstep.client.job import request
+from keepstep.core.causes import EndCause
 from keepstep.core.events import SIGNAL_TEXT_FIELDS
 from keepstep.core.state.nodes import NODE_RANK_LABEL
 from keepstep.core.state.scheduling.exclusions import REPLACEMENT_INFIX
@@ -136,7 +137,8 @@ class _Task:
         """Have the controller that replaces the batch host's save a checkpoint and stop the job."""
         until_s, accepted = clock.running_s() + self._attempt.failover_s, False
         while agent.exit_code is None and not self._signals.terminated and clock.running_s() < until_s:
-            if not accepted and (accepted := request_stop(self._attempt, self._lost_host_reason)):
+            if not accepted and request_stop(self._attempt, self._lost_host_reason, EndCause.NODES_MISSING):
+                accepted = True
                 until_s = clock.running_s() + self._attempt.save_s
             time.sleep(POLL_S if accepted else 1.0)
 

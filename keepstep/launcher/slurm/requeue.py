@@ -9,6 +9,7 @@ from pathlib import Path
 
 from keepstep import clock
 from keepstep.client.job import request
+from keepstep.core.causes import EndCause
 from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
 from keepstep.errors import KeepstepError
 from keepstep.launcher.slurm.attempt import SlurmAttempt
@@ -23,13 +24,15 @@ RETRY_S = 5.0
 LogLine = Callable[[str, str], None]
 
 
-def request_stop(attempt: SlurmAttempt, reason: str) -> bool:
+def request_stop(attempt: SlurmAttempt, reason: str, cause: EndCause | None) -> bool:
     """Ask the controller to save and stop, and return whether it agreed.
 
     Unlike a second signal, a second request does not skip the save.
     """
+    # A container may have an earlier release, which ignores the query but rejects unknown keys in the body.
+    path = "/api/stop" if cause is None else f"/api/stop?cause={cause}"
     try:
-        request(attempt.run.latest(), "/api/stop", {"reason": reason})
+        request(attempt.run.latest(), path, {"reason": reason})
     except (KeepstepError, OSError):
         return False
     return True

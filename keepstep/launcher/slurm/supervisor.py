@@ -21,9 +21,9 @@ from keepstep.client.queues import REQUEUED, slurm_queue
 from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
 from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.config.settings import resolve
-from keepstep.core.job.scheduling.migration import LEAVING_REASON
+from keepstep.core.causes import EndCause
 from keepstep.core.origin import slurm_resume_advice
-from keepstep.core.scheduling.requeue import PREEMPTED, TIME_LIMIT, JobEnd, reason_to_requeue
+from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
 from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL, EXIT_USAGE
@@ -51,6 +51,7 @@ ELECTION_S = 45.0
 STOP_MARGIN_S = 60.0
 STORAGE_TIMEOUT_S = 600.0  # how long a job without a controller waits to read its ledger
 NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
+PREEMPTED = "the job is preempted"
 
 
 def given_settings(submission: Submission) -> dict[str, str]:
@@ -142,7 +143,8 @@ class _Supervisor:
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
         self._stopped_for = ""  # a reason to requeue
-        self._leaving: set[str] = set()
+        self._stop_cause: EndCause | None = None
+        self._drains: set[tuple[str, str]] = set()  # nodes and reasons
         self._address: Address | None = None  # the last one that could be read
         self._rejected = False  # the agents rejected their options, and would do so again
 
@@ -257,9 +259,8 @@ class _Supervisor:
                     if self._should_stop(status, srun):
                         if not stopping:
                             self._replacements.cancel(only_waiting=True)
-                        stopping = (
-                            request_stop(attempt, self._stopped_for or "Slurm ends the job") or stopping
-                        )
+                        reason = self._stopped_for or "Slurm ends the job"
+                        stopping = request_stop(attempt, reason, self._stop_cause) or stopping
                     elif self._options.mode == "run" and status["exit_code"] is None:
                         self._replacements.update(status)
             time.sleep(STATUS_INTERVAL_S if replaced else POLL_S)
@@ -277,25 +278,30 @@ class _Supervisor:
         if self._signals.terminated or self._stopped_for:
             return True
         # Replacement nodes are other jobs, so their ranks do not hear of a preemption.
-        leaving = {name for name, reason in status["draining"].items() if reason.startswith(LEAVING_REASON)}
-        if leaving - self._leaving and self._is_preempted():
+        # The agents that do hear of it drain their nodes, so each new drain is a reason to ask Slurm.
+        drains = set(status["draining"].items())
+        if drains - self._drains and self._is_preempted():
             self._stopped_for = PREEMPTED
+            self._stop_cause = EndCause.PREEMPTED
             return True
-        self._leaving = leaving
+        self._drains = drains
         if srun.poll() is not None and all(
             one["state"] == AgentConnectionState.LOST for one in status["nodes"]
         ):
             self._stopped_for = f"no node is running, and srun exited with code {srun.returncode}"
+            self._stop_cause = EndCause.NODES_MISSING
             self._log_line(self._stopped_for, "error")
             self._rejected = srun.returncode == EXIT_USAGE
             return True
         if not status["nodes"] and clock.running_s() >= self._join_s:  # the controller would wait forever
             self._stopped_for = "no node has joined within --join-timeout"
+            self._stop_cause = EndCause.NODES_MISSING
             return True
         # A job that cannot save uses its remaining time, in which it may still finish.
         if signal.SIGUSR1 in self._signals.received and (saves := status["checkpoints"]):
             if not saves["obstacle"]:
-                self._stopped_for = TIME_LIMIT
+                self._stopped_for = "the time limit is near"
+                self._stop_cause = EndCause.TIME_LIMIT
                 self._log_line(f"{self._stopped_for}: stopping the job", "warning")
             return not saves["obstacle"]
         return False
@@ -348,7 +354,10 @@ def _job_end(run: RunDirectory) -> JobEnd | Exception | None:
             end = ledger.first("end")
     except (KeepstepError, OSError) as error:
         return error if is_storage_failure(error) else None
-    return None if end is None else JobEnd(exit_code=end.value()["exit_code"], by=end.value()["by"])
+    if end is None:
+        return None
+    body = end.value()
+    return JobEnd(exit_code=body["exit_code"], by=body["by"], cause=body.get("cause"))
 
 
 def _read_end_patiently(run: RunDirectory) -> JobEnd | None:

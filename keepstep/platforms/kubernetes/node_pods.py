@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.job.scheduling.migration import LEAVING_REASON
 from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.platforms.kubernetes.api import ApiError, JobsApi
 from keepstep.platforms.kubernetes.manifests import nodes_job, queue_of
@@ -31,9 +30,9 @@ def unusable_pods(status: Mapping[str, Any]) -> int:
     quarantined = Counter(place["node"] for place in status["kept_out"])
     unusable = slots = 0
     for node in status["nodes"]:
-        reason = status["draining"].get(node["node"])
-        if node["state"] == AgentConnectionState.CONNECTED and not (reason or "").startswith(LEAVING_REASON):
-            unusable += quarantined[node["node"]] if reason is None else node["slots"]
+        name = node["node"]
+        if node["state"] == AgentConnectionState.CONNECTED and name not in status["leaving"]:
+            unusable += node["slots"] if name in status["draining"] else quarantined[name]
             slots = max(slots, node["slots"])
     return math.ceil(unusable / slots) if slots else 0
 

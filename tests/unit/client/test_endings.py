@@ -12,9 +12,9 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.client import queues
 from keepstep.core.actions import Persist
+from keepstep.core.causes import EndCause
 from keepstep.core.events import StopRequested
 from keepstep.core.origin import CONTROLLER, SUBMIT_KUBERNETES, SUBMIT_SLURM, JobOrigin
-from keepstep.core.scheduling.requeue import TIME_LIMIT
 from keepstep.dashboard.documents import Documents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
@@ -116,7 +116,7 @@ def test_job_in_slurms_queue_is_shown_as_requeued(
 
 
 def test_time_limit_is_named_and_is_the_schedulers(show: Show) -> None:
-    record_run(SLURM, StopRequested(signal="API", reason=TIME_LIMIT))
+    record_run(SLURM, StopRequested(signal="API", reason="the time limit is near", cause=EndCause.TIME_LIMIT))
     assert ": stopped because the time limit is near; step 11 is saved\n" in show("status")
     [row] = json.loads(show("guarantee", "report", "--json"))["incidents"]
     assert (row["cause"], row["counted"]) == ("scheduler", False)

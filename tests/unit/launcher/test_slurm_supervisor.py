@@ -1,8 +1,9 @@
-"""The batch script draws no conclusion from a run directory that fails for a while."""
+"""The batch script records why it stops a job, and draws no conclusion from a run directory that fails for a while."""
 
 import errno
 import math
 import os
+import signal
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -10,7 +11,7 @@ import pytest
 
 from keepstep.core.scheduling.requeue import JobEnd
 from keepstep.errors import KeepstepError
-from keepstep.launcher.slurm import supervisor
+from keepstep.launcher.slurm import requeue, supervisor
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
 from keepstep.platforms.api import Submission
@@ -105,3 +106,31 @@ def test_waits_without_a_controller_end(outage):
     assert outage.watch() is None
     with pytest.raises(KeepstepError, match="whether the job has finished"):
         outage.supervisor.run()
+
+
+@pytest.mark.parametrize(
+    ("status", "srun_code", "cause"),
+    [
+        ({"draining": {"n1": "any words"}}, None, "preempted"),
+        ({"nodes": [{"state": "lost"}]}, 1, "nodes_missing"),
+        ({"nodes": []}, None, "nodes_missing"),
+        ({"checkpoints": {"obstacle": None}}, None, "time_limit"),
+    ],
+)
+def test_stop_request_has_its_cause(outage, monkeypatch, status, srun_code, cause):
+    outage.from_s = math.inf
+    outage.controller.exit_code = None
+    outage.supervisor._join_s = 0.0
+    outage.supervisor._signals.received = [signal.SIGUSR1]
+    monkeypatch.setattr(supervisor, "get_json", lambda *_: STATUS | status)
+    monkeypatch.setattr(supervisor.jobs, "describe", lambda _: SimpleNamespace(preempted=True))
+    monkeypatch.setattr(requeue, "request", request := Mock())
+    outage.supervisor._watch(outage.controller, SimpleNamespace(poll=lambda: srun_code, returncode=srun_code))
+    assert request.call_args.args[1] == f"/api/stop?cause={cause}"
+
+
+def test_end_is_read_with_its_cause(tmp_path):
+    run = RunDirectory(tmp_path)
+    with Ledger(run.ledger) as ledger:
+        ledger.append("end", {"exit_code": 75, "by": "", "cause": "storage_failed"})
+    assert supervisor._job_end(run) == JobEnd(exit_code=75, cause="storage_failed")

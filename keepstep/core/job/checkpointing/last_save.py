@@ -11,6 +11,7 @@ from collections import Counter
 from dataclasses import replace
 
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
+from keepstep.core.causes import EndCause
 from keepstep.core.events import CheckpointOffered, StopRequested
 from keepstep.core.job.checkpointing.directory import settings
 from keepstep.core.job.checkpointing.memory_save import (
@@ -47,7 +48,9 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
         earlier_save = checkpoints.last
         growth_save = state.resize.take_save()
         reason = f"stopping because {event.reason}" if event.reason else f"stopping on {signal}"
-        last = LastSave(exit_code=0, reason=reason, signal=signal, stop_reason=event.reason)
+        last = LastSave(
+            exit_code=0, reason=reason, signal=signal, stop_reason=event.reason, cause=event.cause
+        )
         _begin(state, last, now_s)
         # A save after which the job might have restarted becomes the last one.
         if earlier_save is not None:
@@ -71,10 +74,12 @@ def save_to_shrink(state: JobState, reason: str, now_s: float) -> bool:
     return True
 
 
-def give_up(state: JobState, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
+def give_up(
+    state: JobState, exit_code: int, reason: str, now_s: float, *, by: str = "", cause: EndCause | None = None
+) -> None:
     """End the job, after the survivors have saved the last committed step if they can."""
-    if not save_first(state, LastSave(exit_code=exit_code, reason=reason, by=by), now_s):
-        state.end(exit_code, reason, now_s, by=by)
+    if not save_first(state, LastSave(exit_code=exit_code, reason=reason, by=by, cause=cause), now_s):
+        state.end(exit_code, reason, now_s, by=by, cause=cause)
 
 
 def save_before_ending(
@@ -143,15 +148,16 @@ def advance_last_save(state: JobState, now_s: float) -> None:
         return
     checkpoints.last = checkpoints.request = None
     if last.signal:
-        stop_workers(state, StopRequested(signal=last.signal, reason=last.stop_reason), now_s, last.outcome)
+        request = StopRequested(signal=last.signal, reason=last.stop_reason, cause=last.cause)
+        stop_workers(state, request, now_s, last.outcome)
         return
-    reason = f"{last.reason}; {last.outcome}"
+    reason = f"{last.reason}; {last.outcome.text}"
     if last.ending is not None:
         until_s = now_s + state.config.exit_wait_s
         state.lifecycle.begin_ending(replace(last.ending, reason=reason, until_s=until_s, follows_save=True))
     else:
         state.close_incident(now_s, last.resolution)
-        state.end(last.exit_code, reason, now_s, by=last.by)
+        state.end(last.exit_code, reason, now_s, by=last.by, cause=last.cause)
 
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:

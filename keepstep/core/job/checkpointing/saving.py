@@ -11,7 +11,7 @@ from keepstep.core.job.checkpointing.interval import interval_s, retry_s
 from keepstep.core.job.launch.first_start import runs_unprotected
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails, why_no_mode
 from keepstep.core.origin import resume_clause
-from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
+from keepstep.core.state.checkpoints import LastSaveOutcome, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.state.protection.rehearsal import RehearsalStage
@@ -197,13 +197,15 @@ def save_committed(state: JobState, event: CheckpointCommitted, now_s: float) ->
         checkpoints.last.outcome = saved_outcome(state, save.step)
 
 
-def saved_outcome(state: JobState, step: int) -> str:
+def saved_outcome(state: JobState, step: int) -> LastSaveOutcome:
     """Describe a successful last save."""
     if (state.checkpoints.totals.newest or {}).get("has_nan"):
-        return f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
-    if state.checkpoints.last is not None and state.checkpoints.last.may_not_resume:
-        return f"step {step} is saved, but a resume may fail in the same way"
-    return f"step {step} is saved{resume_clause(state.config.origin)}"
+        text = f"step {step} is saved with NaN weights, so a resume prefers an earlier checkpoint without any"
+    elif state.checkpoints.last is not None and state.checkpoints.last.may_not_resume:
+        text = f"step {step} is saved, but a resume may fail in the same way"
+    else:
+        text = f"step {step} is saved{resume_clause(state.config.origin)}"
+    return LastSaveOutcome(is_saved=True, text=text)
 
 
 # ---- open saves ---------------------------------------------------------------------------------
@@ -277,13 +279,13 @@ def fail(state: JobState, save: Save, reason: str, now_s: float, *, decisive: bo
         checkpoints.last.outcome = unsaved_outcome(state)
 
 
-def unsaved_outcome(state: JobState) -> str:
+def unsaved_outcome(state: JobState) -> LastSaveOutcome:
     """Describe a failed last save."""
     newest = state.checkpoints.totals.newest
     older = (
         "there is no checkpoint" if newest is None else f"the newest checkpoint is of step {newest['step']}"
     )
-    return f"{UNSAVED}, and {older}"
+    return LastSaveOutcome(is_saved=False, text=f"the last step could not be saved, and {older}")
 
 
 def abandon(state: JobState, save: Save) -> None:

@@ -35,7 +35,15 @@ FINISH_HINT = " (pass that work to run.finish(), so that a replacement can redo 
 def advance_shutdown(state: JobState, now_s: float) -> None:
     if (stopping := state.lifecycle.stopping) is not None:
         if now_s >= stopping.until_s or not state.members.alive():
-            state.end(stopping.exit_code, stopping.reason, now_s, by=stopping.by, signal=stopping.signal)
+            state.end(
+                stopping.exit_code,
+                stopping.reason,
+                now_s,
+                by=stopping.by,
+                signal=stopping.signal,
+                cause=stopping.cause,
+                save_failed=stopping.save_failed,
+            )
         else:
             _release_survivors(state)
         return

@@ -70,6 +70,7 @@ def advance_policy(state: JobState, now_s: float) -> None:
 def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: float) -> None:
     """Restore a decision from an earlier controller's ledger entry."""
     state.policy.restored.append(body)
+    state.policy.last_decision = int(body["decision"])
     if body["dry_run"]:
         return
     place = (str(body["node"]), body["slot"])
@@ -115,8 +116,10 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     exonerated = [] if dry else [place for place in engine.exonerated if place[1] is not None]
     engine.exonerated.clear()
     slots = state.members.slots.get(event.node, 0)
+    engine.last_decision += 1
     body = {
         "about": NOTE,
+        "decision": engine.last_decision,
         **decision.body(),
         "keep_out": "" if out == "none" or may_pass else out,
         "slots": slots,
@@ -147,7 +150,7 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     elif decision.action not in (PolicyAction.ALERT, PolicyAction.IGNORE) and not _drains(decision):
         for place in _suspect_slots(state, decision.rule, event):
             begin_probation(state, place, Restriction.AVOIDED, decision.rule.probation_s, now_s)
-    _execute(state, decision, now_s)
+    _execute(state, decision, engine.last_decision, now_s)
 
 
 def _suspect_slots(state: JobState, rule: Rule, signal: SignalSeen) -> list[tuple[str, int]]:
@@ -328,21 +331,25 @@ def _drains(decision: Decision) -> bool:
     )
 
 
-def _execute(state: JobState, decision: Decision, now_s: float) -> None:
+def _execute(state: JobState, decision: Decision, number: int, now_s: float) -> None:
+    """Carry out a decision. Each drain, migration and victim records its `number` for the guarantee."""
     node, reason = decision.signal.node, decision.reason
     lost = _lost(state, decision) if decision.action is PolicyAction.REBUILD else []
     whole = _drains(decision)
     if whole and why_reject_drain(state, node) is None:
-        drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
+        drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s, decision=number)
         if decision.rule.probation_s:
             begin_probation(state, (node, None), Restriction.DRAINED, decision.rule.probation_s, now_s)
     if decision.action is PolicyAction.MIGRATE and not whole:
         for rank in decision.ranks:
-            migration_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
+            request = MigrationRequested(rank=rank, reason=reason, by=POLICY)
+            migration_requested(state, request, now_s, decision=number)
     for rank in lost:
         assert state.newest is not None
         worker = state.members.workers[state.newest.ranks[rank]]
-        member_lost(state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason)
+        member_lost(
+            state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason, decision=number
+        )
         if state.phase is not JobPhase.OVER:
             state.kill(worker.number, reason)
 

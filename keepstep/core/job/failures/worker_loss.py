@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import signal
+from dataclasses import replace
 
+from keepstep.core.causes import KilledBy
 from keepstep.core.job.checkpointing.last_save import save_first
 from keepstep.core.job.launch.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
@@ -202,10 +204,13 @@ def member_lost(
     now_s: float,
     first_evidence_s: float | None,
     kind: str | None = None,
+    *,
+    decision: int | None = None,
 ) -> None:
     """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement.
 
     `kind` identifies a failure that the script may have caused, to notice if it repeats. A death's `text` does too.
+    `decision` is the number of the policy's decision to kill the worker.
     """
     newest = state.newest
     assert newest is not None
@@ -218,6 +223,8 @@ def member_lost(
         first_evidence_s = state.recovery.failure_report.failed_s
     lost_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
     victim = victim_of(state, worker, cause, reason, lost_s)
+    if decision is not None:
+        victim = replace(victim, killed_by=KilledBy.POLICY, decision=decision)
     state.log(reason, "error")
     state.open_incident(cause, reason, now_s, first_evidence_s, victim)
     state.recovery.last_exit_code = exit_code_of(worker.status) or 1

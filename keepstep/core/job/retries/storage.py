@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from keepstep.core.causes import EndCause
 from keepstep.core.events import ExceptionRaised, StorageFailed
 from keepstep.core.job.checkpointing.last_save import give_up, save_first
 from keepstep.core.job.protection.copies import has_state
@@ -58,7 +59,7 @@ def restart_after_outage(state: JobState, error: ExceptionRaised, now_s: float) 
     state.open_incident(EXCEPTION, reason, now_s, None, None)
     state.recovery.script_failed(error.exit_code)
     if outage.has_timed_out:
-        give_up(state, EXIT_TEMPFAIL, _describe_timeout(state, outage), now_s)
+        give_up(state, EXIT_TEMPFAIL, _describe_timeout(state, outage), now_s, cause=EndCause.STORAGE_FAILED)
     elif not save_first(state, LastSave(exit_code=error.exit_code, reason=reason, rolls_back=True), now_s):
         restart_all_ranks(state, "rollback", reason, now_s, counted=not state.has_checkpoint)
     return True
@@ -76,7 +77,8 @@ def _retry_spare(state: JobState, worker: Worker, summary: str, now_s: float) ->
 def _retry_resume(state: JobState, worker: Worker, summary: str, now_s: float) -> None:
     outage = _record_failure(state, worker, summary, now_s, blocks_training=True)
     if outage.has_timed_out:
-        state.end(EXIT_TEMPFAIL, f"cannot resume: {_describe_timeout(state, outage)}", now_s)
+        reason = f"cannot resume: {_describe_timeout(state, outage)}"
+        state.end(EXIT_TEMPFAIL, reason, now_s, cause=EndCause.STORAGE_FAILED)
     else:
         # A new listing during the outage might find no checkpoint, and the job would start from step 0.
         discard_ranks(state, "a warm-up has failed on storage", now_s, keeps_candidates=True)

@@ -42,6 +42,7 @@ from keepstep.core.state.nodes import UNDATED
 from keepstep.core.state.scheduling.migrations import (
     DRAIN_PREFIX,
     NODE_GROUP,
+    OWN_AGENT,
     POLICY,
     Migration,
     MigrationStage,
@@ -50,7 +51,6 @@ from keepstep.core.state.scheduling.probation import SlotOrNode
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
-LEAVING_REASON = "it is shutting down"
 
 
 # ---- requests ---------------------------------------------------------------------------------------
@@ -122,22 +122,37 @@ def clear_drain(state: JobState, node: str, *, repeats_self_tests: bool = False)
     state.lift_policy_quarantine(quarantined)
 
 
-def migration_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
+def migration_requested(
+    state: JobState, event: MigrationRequested, now_s: float, *, decision: int | None = None
+) -> None:
+    """Begin a migration. If the policy asks for it, `decision` is the number of its decision."""
     refusal = why_reject_migration(state, event.rank, event.to)
     if refusal is not None:
         state.log(f"rank {event.rank} will not be migrated: {refusal}", "warning")
         return
     if state.config.replace_unit != "node":
-        _begin_migration(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
+        _begin_migration(
+            state,
+            event.rank,
+            event.reason,
+            event.by,
+            f"rank {event.rank}",
+            now_s,
+            event.to,
+            decision=decision,
+        )
         return
     node = state.node_of_rank(event.rank)
     for rank in ranks_on(state, node) or [event.rank]:
         if rank not in state.moves.by_rank:
             why = event.reason if rank == event.rank else f"its whole node is migrating: {event.reason}"
-            _begin_migration(state, rank, why, event.by, node, now_s, event.to)
+            _begin_migration(state, rank, why, event.by, node, now_s, event.to, decision=decision)
 
 
-def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> None:
+def drain_requested(
+    state: JobState, event: DrainRequested, now_s: float, *, decision: int | None = None
+) -> None:
+    """Begin a drain. If the policy asks for it, `decision` is the number of its decision."""
     refusal = why_reject_drain(state, event.node)
     if refusal is not None:
         state.log(f"cannot drain node {event.node}: {refusal}", "warning")
@@ -145,9 +160,10 @@ def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> Non
     if state.spare_pool.probations.is_drained(event.node):
         clear_drain(state, event.node)
     state.moves.draining[event.node] = event.reason
+    state.moves.drain_decisions[event.node] = decision
     if event.by == POLICY:
         state.moves.by_policy.add(event.node)
-    body = {"node": event.node, "reason": event.reason, "by": event.by}
+    body = {"node": event.node, "reason": event.reason, "by": event.by, "decision": decision}
     state.persist("note", {"about": "drain", **body})
     ranks = ranks_on(state, event.node)
     what = f"migrating ranks {', '.join(map(str, ranks))}" if ranks else "it runs no ranks"
@@ -162,9 +178,9 @@ def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> Non
         # If all nodes get the signal, moving their mirrors would only delay the last save.
         state.moves.evacuations_due_s.setdefault(event.node, now_s + state.config.signal_gather_s)
     if why_reject_drain(state, event.node) is None:
-        state.moves.leaving.add(event.node)
-        reason = f"{LEAVING_REASON} ({event.reason})"
-        drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
+        reason = f"it is shutting down ({event.reason})"
+        drain_requested(state, DrainRequested(node=event.node, reason=reason, by=OWN_AGENT), now_s)
+        state.moves.leaving.add(event.node)  # only now, because replacing an earlier drain clears it
 
 
 def end_leave_drain(state: JobState, node: str) -> None:
@@ -237,11 +253,21 @@ def ranks_on(state: JobState, node: str) -> list[int]:
 
 
 def _begin_migration(
-    state: JobState, rank: int, reason: str, by: str, unit: str, now_s: float, to: str = ""
+    state: JobState,
+    rank: int,
+    reason: str,
+    by: str,
+    unit: str,
+    now_s: float,
+    to: str = "",
+    *,
+    decision: int | None = None,
 ) -> None:
     assert state.newest is not None
     source = state.newest.ranks[rank]
-    move = Migration(rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, asked_s=now_s)
+    move = Migration(
+        rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, decision=decision, asked_s=now_s
+    )
     state.moves.by_rank[rank] = move
     worker = state.members.workers[source]
     if move.is_manual:
@@ -343,7 +369,8 @@ def advance_migrations(state: JobState, now_s: float) -> None:
     for node, reason in migrations.draining.items():
         for rank in ranks_on(state, node):
             if rank not in migrations.by_rank:
-                _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s)
+                decision = migrations.drain_decisions.get(node)
+                _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s, decision=decision)
     for group in groups_to_reunite(state, now_s):
         if plan := plan_migration(
             state, group, (), {*state.node_health.impaired, *state.spare_pool.links.slow}, now_s

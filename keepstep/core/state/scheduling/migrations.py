@@ -10,6 +10,7 @@ from keepstep.core.timeouts import StepTimer
 
 POLICY = "the policy"  # requester of a migration or drain; stored in ledgers
 NODE_GROUP = "its node group"  # requester of a migration that follows other ranks; stored in ledgers
+OWN_AGENT = "its agent"  # requester of the drain of a node that shuts down; stored in ledgers
 DRAIN_PREFIX = "the drain of "  # followed by the node, as the requester of a migration; stored in ledgers
 
 
@@ -33,6 +34,7 @@ class Migration:
     by: str
     unit: str
     to: str = ""
+    decision: int | None = None  # the number of the policy's decision that has led to it
     asked_s: float = 0.0
     target: int | None = None
     stage: MigrationStage = MigrationStage.ASKED
@@ -61,6 +63,7 @@ class Migration:
             "to": self.to,
             "reason": self.reason,
             "by": self.by,
+            "decision": self.decision,
             "unit": self.unit,
             "stage": self.stage.value,
             "waits": self.waits,
@@ -83,6 +86,8 @@ class Migrations:
     evacuations_due_s: dict[str, float] = field(default_factory=dict)  # when each node joins `evacuated`
     evacuated: set[str] = field(default_factory=set)  # shutting down, so that even local mirrors must leave
     by_policy: set[str] = field(default_factory=set)  # drained by the health policy
+    # By node, the number of the policy's decision behind its latest drain.
+    drain_decisions: dict[str, int | None] = field(default_factory=dict)
     retired: set[int] = field(default_factory=set)
     pending: bool = False  # the newest generation is planned, and no worker is known to have entered it
     switch_until_s: float | None = None

@@ -68,14 +68,18 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         for reason in (b"1", b'"a\\nb"', b'"%s"' % (b"a" * 5000)):
             assert (await job.request("POST", "/api/stop", body=b'{"reason": %s}' % reason))[0] == 400
         assert (await job.request("POST", "/api/stop", body=bytes(100_000)))[0] == 413
+        assert (await job.request("POST", "/api/stop?cause=agent_failed"))[0] == 400
         assert not any(isinstance(event, evt.StopRequested) for event in machine.received)
-        assert await job.request("POST", "/api/stop", body=b'{"hard": true, "reason": "it is late"}') == (
+        late = b'{"hard": true, "reason": "it is late"}'
+        assert await job.request("POST", "/api/stop?cause=time_limit", body=late) == (
             202,
             {"stopping": True, "hard": True},
         )
 
     run_scenario(tmp_path, machine, scenario)
-    assert machine.received[-1] == evt.StopRequested(signal="API", hard=True, reason="it is late")
+    assert machine.received[-1] == evt.StopRequested(
+        signal="API", hard=True, reason="it is late", cause="time_limit"
+    )
 
 
 def test_port_in_use_is_a_one_line_error() -> None:

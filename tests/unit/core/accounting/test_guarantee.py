@@ -296,10 +296,11 @@ def test_migration_signal_explains_only_the_migrating_ranks_death(dead: int, cau
     job = training(spares=2)
     order = prepare(job, 1)
     move = job.machine.state.moves.by_rank[1]
-    why, move.by = move.reason, POLICY
+    move.by = POLICY
+    move.decision = 1
     ready(job, order)
     signal = {"source": "kernel", "kind": "xid", "detail": "as read"}
-    job.past.insert(1, Persist(kind="note", body={"about": "policy", "reason": why, "signal": signal}))
+    job.past.insert(1, Persist(kind="note", body={"about": "policy", "decision": 1, "signal": signal}))
     job.die(dead, step=6)
     job.advance_time(0.5)
     job.resume_all(7)

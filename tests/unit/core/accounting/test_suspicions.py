@@ -7,11 +7,14 @@ import pytest
 from keepstep.core.accounting.classify import Cause, classify
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.actions import Persist
+from keepstep.core.causes import EndCause
 from keepstep.core.events import AgentJoined, AgentLost, ScriptFailed, StopRequested
 from keepstep.core.process_status import KEEPSTEP_EXITS
+from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.incident import REFUTED_NOTE, SUSPICION
 from keepstep.tools.guarantee.view import as_text
 from tests.unit.core import transparent_job
+from tests.unit.core.accounting.test_causes import as_released
 from tests.unit.core.accounting.test_guarantee import (
     BEGAN_S,
     DAY_S,
@@ -35,14 +38,13 @@ def refuted(job, incident=1):
 
 
 def rewritten(job, cause, reason="", **suspicion):
-    """Return the record of the job's failure, as if Keepstep had given up its victims for this reason."""
+    """Return the record of the job's failure, as if a release had given up its victims for this reason."""
     [record] = history_of(job).failures
     facts = {"cause": cause, "reason": reason}
-    victims = [{**victim, **facts, "status": None} for victim in record.victims]
+    victims = [{**as_released(victim), **facts, "status": None} for victim in record.victims]
     evidence = {SUSPICION: suspicion} if suspicion else {}
-    return replace(
-        record, refuted="", incident={**record.incident, **facts, "victims": victims, "evidence": evidence}
-    )
+    incident = {**record.incident, **facts, "victims": victims, "evidence": evidence}
+    return replace(record, refuted="", incident=EntryUpgrader().upgrade("incident_closed", incident))
 
 
 def counts_against(found):
@@ -147,11 +149,11 @@ def test_workers_that_keepstep_ends_count(status):
 @pytest.mark.parametrize(
     "event",
     [
-        StopRequested(reason="the batch host n1 is lost"),
-        StopRequested(reason="no node has joined within --join-timeout"),
-        StopRequested(reason="no node is running, and srun exited with code 1"),
-        StopRequested(refusal="the agent failed: KeyError"),
-        StopRequested(refusal="no checkpoint in saves can be loaded. Use another directory"),
+        StopRequested(reason="the batch host n1 is lost", cause=EndCause.NODES_MISSING),
+        StopRequested(reason="no node has joined within --join-timeout", cause=EndCause.NODES_MISSING),
+        StopRequested(reason="no node is running, and srun exited with code 1", cause=EndCause.NODES_MISSING),
+        StopRequested(refusal="the agent failed: KeyError", cause=EndCause.AGENT_FAILED),
+        StopRequested(refusal="no checkpoint in saves can be loaded", cause=EndCause.CHECKPOINTS_UNLOADABLE),
         ScriptFailed(worker=0, summary="ProtectionError: no controller", traceback="", internal=True),
     ],
 )

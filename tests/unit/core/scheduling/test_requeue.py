@@ -12,6 +12,7 @@ from keepstep.core.scheduling.requeue import JobEnd, is_stalled, reason_to_reque
     [
         (None, "", "the controller is lost"),
         (JobEnd(exit_code=75), "", "it ran out of nodes"),
+        (JobEnd(exit_code=75, cause="storage_failed"), "", "its storage is failing"),
         (JobEnd(exit_code=143, by="stop"), "time", "time"),
         (JobEnd(exit_code=143, by="stop"), "", None),
         (JobEnd(exit_code=0), "time", None),

@@ -80,6 +80,7 @@ def test_job_ends_at_the_setup_timeout():
     [end] = of(EndJob, job.past)
     assert waited_s == pytest.approx(100, abs=2)
     assert end.exit_code == EXIT_TEMPFAIL and ERROR in end.reason
+    assert job.persisted("end")[0]["cause"] == "storage_failed"
 
 
 def test_other_failures_during_an_outage_still_end_the_job():

@@ -1,0 +1,37 @@
+"""Causes that the ledger stores as fields, so that no reader depends on the wording of a reason.
+
+The values cannot change. A reader must tolerate others, which a later release may write.
+"""
+
+from __future__ import annotations
+
+import enum
+
+
+class KilledBy(enum.StrEnum):
+    """The `killed_by` of a victim, where its cause and its exit status do not tell."""
+
+    POLICY = "policy"
+    OOM_KILLER = "oom_killer"
+    # Only for earlier ledgers, which gave a stalled GPU the cause "hardware". It is a suspicion now.
+    STALL_WATCH = "stall_watch"
+
+
+class EndCause(enum.StrEnum):
+    """The `cause` of a job's end entry, where its `by` and its exit code do not tell."""
+
+    TIME_LIMIT = "time_limit"
+    PREEMPTED = "preempted"
+    NODES_MISSING = (
+        "nodes_missing"  # Keepstep has stopped a Slurm job without nodes or without its batch host
+    )
+    AGENT_FAILED = "agent_failed"
+    CHECKPOINTS_UNLOADABLE = "checkpoints_unloadable"
+    STORAGE_FAILED = "storage_failed"
+
+
+STOP_CAUSES = (
+    EndCause.TIME_LIMIT,
+    EndCause.PREEMPTED,
+    EndCause.NODES_MISSING,
+)  # a stop request may give these
