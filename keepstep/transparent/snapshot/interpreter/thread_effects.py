@@ -38,6 +38,8 @@ _UNKNOWN = "<unknown>"
 _GLOBALS = "<globals>"
 _CELLS = "<cells>"
 _ITEM = "<item>"
+_GENERATORS = "<generators>"  # its actions are the names of what torch's draws get as `generator`
+_LOCAL = "<local>"  # precedes the name of a local variable
 
 _FILLS = frozenset({"put", "put_nowait", "append", "appendleft", "extend", "extendleft", "insert"})
 _DRAINS = frozenset({"get", "get_nowait", "pop", "popleft"})
@@ -56,7 +58,7 @@ _NUMERIC_TYPES = {
     "torch.optim.lr_scheduler.LRScheduler",
 }
 _NUMERIC_CHANGES = {_SET_ITEM, _IN_PLACE, f"{_ASSIGN}data", "fill", "load_state_dict", "step"}
-_TORCH_DRAWS = ("rand", "bernoulli", "multinomial", "normal")
+_TORCH_DRAWS = ("rand", "bernoulli", "multinomial", "normal", "default_generator")
 _GENERATOR_TYPES = {
     type_name(_random.Random),
     "numpy.random.mtrand.RandomState",
@@ -109,12 +111,52 @@ def _lines_that_keep_errors(instructions: list[dis.Instruction]) -> set[int | No
     return lines
 
 
-def _passes_generators(code: CodeType, instructions: list[dis.Instruction]) -> bool:
-    """Return whether `code` has a keyword argument `generator` for each of its draws."""
-    constants = [code.co_consts[op.arg or 0] for op in instructions if op.opcode in dis.hasconst]
-    names = [op.argval for op in instructions if op.opname in ("LOAD_ATTR", "LOAD_METHOD")]
-    passed = sum(type(keywords) is tuple and "generator" in keywords for keywords in constants)
-    return passed >= sum(name.startswith(_TORCH_DRAWS) for name in names)
+def _start_of(op: dis.Instruction) -> object:
+    """Return where the instruction's expression starts in the source."""
+    at = op.positions
+    return (at.lineno, at.col_offset) if at and at.col_offset is not None else op.offset
+
+
+def _passed_generators(code: CodeType, instructions: list[dis.Instruction]) -> set[str]:
+    """Return the last name of each draw's argument `generator`, or `_UNKNOWN` for a draw without such a name."""
+    draws: dict[tuple[object, str], set[str]] = {}  # by the call's start and function
+    last_names: dict[object, str] = {}
+    stack: dict[int, str] = {}  # the last names of the values on the stack, by depth
+    depth = 0
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    variables = defaultdict(set, {_LOCAL + name: {_UNKNOWN} for name in parameters})
+    for op in instructions:
+        start = _start_of(op)
+        # The values may come from another branch, or be the items of a sequence.
+        if op.is_jump_target or op.opname.startswith(("UNPACK", "SWAP")):
+            stack.clear()
+        if "FAST" in op.opname:
+            # Since Python 3.13 an instruction may load or store two variables.
+            names = op.argval if type(op.argval) is tuple else (op.argval,)
+            for verb, name in zip(op.opname.split("FAST"), names, strict=False):
+                if "STORE" in verb:
+                    variables[_LOCAL + name].add(stack.pop(depth, _UNKNOWN))
+                    depth -= 1
+                elif "LOAD" in verb:
+                    depth += 1
+                    stack[depth] = _LOCAL + name
+            last_names[start] = _LOCAL + names[0]
+            continue
+        keywords = code.co_consts[op.arg or 0] if op.opcode in dis.hasconst else None
+        call = (start, last_names.get(start, _UNKNOWN))
+        if type(keywords) is tuple and "generator" in keywords and call in draws:
+            draws[call].add(stack.get(depth - keywords[::-1].index("generator"), _UNKNOWN))
+        elif op.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            last_names[start] = op.argval
+        # A generator's `manual_seed` returns that generator.
+        elif op.opname in ("LOAD_ATTR", "LOAD_METHOD") and op.argval != "manual_seed":
+            last_names[start] = op.argval
+            if op.argval.startswith(_TORCH_DRAWS):
+                draws.setdefault((start, op.argval), set())
+        depth += dis.stack_effect(op.opcode, op.arg, jump=False)
+        stack[depth] = last_names.get(start, _UNKNOWN)
+    passed = {name for found in draws.values() for name in found or {_UNKNOWN}}
+    return {value for name in passed for value in variables.get(name, {name})}
 
 
 @functools.lru_cache(maxsize=1024)
@@ -129,7 +171,7 @@ def _actions_in(code: CodeType) -> dict[str, set[str]]:
         at = op.positions
         if at and at.lineno in error_lines:
             continue
-        start = (at.lineno, at.col_offset) if at and at.col_offset is not None else op.offset
+        start = _start_of(op)
         receiver = last_names.get(start, _UNKNOWN)
         # Since Python 3.13 an instruction may have two variables. Its position is that of the first.
         name = op.argval[0] if "FAST" in op.opname and type(op.argval) is tuple else op.argval
@@ -156,8 +198,9 @@ def _actions_in(code: CodeType) -> dict[str, set[str]]:
             actions[receiver].add(_IN_PLACE)
         elif op.opname.startswith("STORE_FAST") and previous.opname in _NEW_CONTAINERS:
             private.add(name)
-    if "torch" in actions and _passes_generators(code, instructions):
-        actions["torch"] = {action for action in actions["torch"] if not action.startswith(_TORCH_DRAWS)}
+    if draws := {action for action in actions.get("torch", ()) if action.startswith(_TORCH_DRAWS)}:
+        actions["torch"] -= draws
+        actions[_GENERATORS] = _passed_generators(code, instructions)
     for inner in code.co_consts:
         for receiver, found in _actions_in(inner).items() if type(inner) is CodeType else ():
             actions[receiver] |= found
@@ -206,7 +249,8 @@ class ThreadEffects:
     ) -> None:
         self.objects: dict[int, Any] = {}
         self._names: dict[int, set[str]] = defaultdict(set)  # by which the code knows each object
-        self._resolved = {_GLOBALS, _CELLS}
+        self._resolved = {_GLOBALS, _CELLS, _GENERATORS}
+        self._names_of_none: set[str] = set()
         self._actions: dict[str, set[str]] = defaultdict(set)
         self._unattributed: set[str] = set()  # actions on unresolved names, which may stand for any object
         self._assigned: set[int] = set()  # cells and globals
@@ -229,6 +273,8 @@ class ThreadEffects:
             self._unattributed = set().union(*(self._actions[name] for name in unresolved))
             for obj in list(self.objects.values()):
                 self._expand(obj)
+        if self._may_draw_without_generator():
+            self._reach(getattr(sys.modules.get("torch"), "default_generator", None), _ITEM)
         self.is_complete = len(self.objects) < MAX_OBJECTS
 
     def may_change(self, obj: object) -> bool:
@@ -274,6 +320,16 @@ class ThreadEffects:
         """Return the variables and attributes by which the thread's code knows `obj`."""
         return frozenset(self._names[id(obj)])
 
+    def _may_draw_without_generator(self) -> bool:
+        """Return False if each of torch's draws gets a new generator, or one that the search has reached."""
+        if not (passed := self._actions.get(_GENERATORS)):
+            return False
+        known = {"Generator"}
+        for key, obj in self.objects.items():
+            if "torch._C.Generator" in _base_names(type(obj)):
+                known |= self._names[key]
+        return not passed <= known - self._names_of_none
+
     def _actions_on(self, obj: object, without: str = "") -> set[str]:
         return set().union(*(self._actions.get(name, ()) for name in self._names[id(obj)] - {without}))
 
@@ -287,6 +343,8 @@ class ThreadEffects:
         """Note that the code knows `obj` as `name`. A function of another package is only read if it is a callback."""
         cls = type(obj)
         self._resolved.add(name)
+        if obj is None:
+            self._names_of_none.add(name)
         if cls in _SCALARS or len(self.objects) >= MAX_OBJECTS:
             return
         if cls is FunctionType and is_callback and is_searched(obj.__globals__):
