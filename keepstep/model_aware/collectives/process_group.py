@@ -9,7 +9,6 @@ communicating. Voting and state are handled by the session.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import functools
 import hashlib
 import threading
@@ -57,6 +56,7 @@ from keepstep.worker.groups.p2p import wrap_p2p
 from keepstep.worker.groups.rejections import is_rejection
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.work import POLL_INTERVAL, BatchWork, DoneWork, outputs_of
+from keepstep.worker.process.forked_children import never_free
 
 MAX_ABORTED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
@@ -132,7 +132,7 @@ class ElasticGroup(ForwardingGroup):
             wait_for_completion(work, self.registry.fabric, self.registry.outstanding)
         except AbandonedError:
             # Leak the inner group: its destructor would wait for the operation forever.
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))
+            never_free(self.inner)
             raise
         finally:
             self.waiting = False

@@ -17,7 +17,6 @@ hooks only announce what `get_error()` returns, and the monitor polls that four 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -32,6 +31,7 @@ from keepstep.worker.groups.late_gloo import LateGlooGroup
 from keepstep.worker.process.cuda_graphs import relaxed_capture_mode
 from keepstep.worker.process.devices import without_error_handling
 from keepstep.worker.process.errors.error_origin import describe_setup_failure
+from keepstep.worker.process.forked_children import never_free
 
 
 class Nccl2Work(DeviceWork):
@@ -178,4 +178,4 @@ class Nccl2Group(NcclGroup):
         `shutdown()` is no remedy. It logs a stack trace unless the watchdog has seen every operation complete.
         """
         for backend in self.backends:
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(backend))
+            never_free(backend)

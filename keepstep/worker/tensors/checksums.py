@@ -59,14 +59,6 @@ def as_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def word_sum(data: Tensor) -> Tensor:
-    """Sum the 64-bit words of aligned bytes, in any order. It takes one kernel and no memory, unless the size is odd."""
-    whole_bytes = data.numel() // 8 * 8
-    if whole_bytes == data.numel():
-        return data.view(torch.int64).sum()
-    return data[:whole_bytes].view(torch.int64).sum() + data[whole_bytes:].sum()
-
-
 def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
     """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
     if device.type != "cuda":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -28,6 +27,7 @@ from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.groups.work import POLL_INTERVAL
 from keepstep.worker.process.errors.error_origin import describe_setup_failure
+from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import connect_timeout_s
 
@@ -237,7 +237,7 @@ class GenerationGroups:
         if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
             busy.update(list(inners)[:1])
         for key in busy & inners.keys():  # leak them: a destructor would wait for the operation forever
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(inners.pop(key)))
+            never_free(inners.pop(key))
         _destroy_in_background([inners.pop(key) for key in list(inners)])
         if isinstance(self.fabric, NcclFabric):
             self.fabric.groups = []

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from keepstep import gpu_waits
 from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.worker.process.cuda_graphs import select_gpu
-from keepstep.worker.tensors.checksums import as_bytes, word_sum
+from keepstep.worker.tensors.checksums import as_bytes
+
+
+def _word_sum(data: Tensor) -> Tensor:
+    """Sum the 64-bit words of aligned bytes, in any order.
+
+    It runs for each bucket of each step. Unlike `device_checksums`, it takes one kernel and no memory, unless the size is odd.
+    """
+    whole_bytes = data.numel() // 8 * 8
+    if whole_bytes == data.numel():
+        return data.view(torch.int64).sum()
+    return data[:whole_bytes].view(torch.int64).sum() + data[whole_bytes:].sum()
 
 
 class BucketResult(NamedTuple):
@@ -22,12 +34,12 @@ class BucketResult(NamedTuple):
     def of(cls, bucket: Tensor) -> BucketResult:
         """Checksum the bucket on the current stream. Version counters would miss some writes."""
         data = as_bytes(bucket.detach())
-        return cls(data, word_sum(data))
+        return cls(data, _word_sum(data))
 
     def is_intact(self) -> bool:
         """Return whether the bucket still holds the result."""
         select_gpu(self.data.device)
-        return bool(word_sum(self.data) == self.checksum)
+        return bool(_word_sum(self.data) == self.checksum)
 
     def to_host(self) -> Tensor | None:
         """Return the result's bytes, or None if they are overwritten or the host has no room for them."""
@@ -36,4 +48,4 @@ class BucketResult(NamedTuple):
         copy = gpu_waits.to_host(self.data)
         with gpu_waits.watched():
             expected = self.checksum.item()
-        return copy if word_sum(copy).item() == expected else None
+        return copy if _word_sum(copy).item() == expected else None
