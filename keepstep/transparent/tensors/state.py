@@ -22,6 +22,7 @@ from keepstep.transparent.tensors.serving.gradients import register_watched_clas
 from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_capture import StateCapture
 from keepstep.transparent.tensors.state_mirroring import StateMirroring
+from keepstep.transparent.tensors.state_part import StateContext
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.state_serving import StateServing
 from keepstep.transparent.tensors.storages.layout import StorageLayout
@@ -96,28 +97,12 @@ class TensorState:
         served.before_write = self._before_write
         self.peers = peers = Peers(session)
         capturer = Capturer(served, commit_points, peers)
-        self.mirroring = StateMirroring(served, commit_points, peers, capturer)
-        self.serving = StateServing(
-            session=session, served=served, commit_points=commit_points, peers=peers, capturer=capturer
-        )
-        self.restore = StateRestore(
-            session=session,
-            served=served,
-            commit_points=commit_points,
-            peers=peers,
-            capturer=capturer,
-            serving=self.serving,
-        )
+        context = StateContext(session, served, commit_points, peers, capturer)
+        self.mirroring = StateMirroring(context)
+        self.serving = StateServing(context)
+        self.restore = StateRestore(context, self.serving)
         self.storages = HeapStorages(served, capturer, self.restore)
-        self.capture = StateCapture(
-            session=session,
-            served=served,
-            commit_points=commit_points,
-            peers=peers,
-            capturer=capturer,
-            restore=self.restore,
-            storages=self.storages,
-        )
+        self.capture = StateCapture(context, self.restore, self.storages)
         _states.add(self)
 
     def inject(self, faults: Faults) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from types import FrameType
-from typing import TYPE_CHECKING
 
 import torch
 from torch.optim import Optimizer
@@ -13,39 +12,20 @@ from torch.utils._pytree import tree_leaves
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings
-from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.heap_storages import HeapStorages
 from keepstep.transparent.tensors.optim import optimizers, scratch_buffers, traits
-from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.serving import interception
-from keepstep.transparent.tensors.serving.served_state import ServedState
+from keepstep.transparent.tensors.state_part import StateContext, StatePart
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.storages import embedding_tables, pages
 from keepstep.worker.session.recovery.recovery_steps import report_inexact
 
-if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
 
-
-class StateCapture:
+class StateCapture(StatePart):
     """Call `before_capture` and `after_capture` around each `Heap.capture`, on the training thread."""
 
-    def __init__(
-        self,
-        *,
-        session: Session,
-        served: ServedState,
-        commit_points: optimizers.CommitPoints,
-        peers: Peers,
-        capturer: Capturer,
-        restore: StateRestore,
-        storages: HeapStorages,
-    ) -> None:
-        self._session = session
-        self._served = served
-        self._commit_points = commit_points
-        self._peers = peers
-        self._capturer = capturer
+    def __init__(self, context: StateContext, restore: StateRestore, storages: HeapStorages) -> None:
+        super().__init__(context)
         self._restore = restore
         self._storages = storages
         self._step_calls = optimizers.StepCalls()

@@ -6,26 +6,15 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
-from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.division import mirrored_optimizers
-from keepstep.transparent.tensors.optim import optimizers
-from keepstep.transparent.tensors.peers import Peers
-from keepstep.transparent.tensors.serving.served_state import ServedState
+from keepstep.transparent.tensors.state_part import StatePart
 
 
-class StateMirroring:
+class StateMirroring(StatePart):
     """Divides the tensors between the snapshot and the mirror.
 
     Methods run on the training thread, or while it waits, unless noted.
     """
-
-    def __init__(
-        self, served: ServedState, commit_points: optimizers.CommitPoints, peers: Peers, capturer: Capturer
-    ) -> None:
-        self._served = served
-        self._commit_points = commit_points
-        self._peers = peers
-        self._capturer = capturer
 
     def exceeds_replica(self) -> bool:
         """Before a capture, return whether tensors that no replica holds have exceeded the last snapshot."""

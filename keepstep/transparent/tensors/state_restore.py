@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 from torch.optim import Optimizer
@@ -13,14 +12,12 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.optim import optimizers
-from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.restoring.download import Connection, PieceSource, ReplicaConnection, verify
 from keepstep.transparent.tensors.restoring.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restoring.restore import Copied, TensorRestore, advance_generators
-from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.serving.source import MAX_SOURCES, preferred_sources, state_key
+from keepstep.transparent.tensors.state_part import StateContext, StatePart
 from keepstep.transparent.tensors.state_serving import StateServing
 from keepstep.transparent.tensors.storages import pages
 from keepstep.transparent.tensors.storages.layout import OptimizerValues
@@ -29,13 +26,10 @@ from keepstep.worker.session.recovery.recovery_steps import TransferResult
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.transfer import TransferCancelledError, TransferError
 
-if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
-
 _ATTEMPTS = 3  # per source, which makes a new offer whenever its script spoils one
 
 
-class StateRestore:
+class StateRestore(StatePart):
     """Fills the restored storages from a replica, a mirror or a stored copy.
 
     Methods run on the training thread, or while it waits, unless noted.
@@ -46,21 +40,8 @@ class StateRestore:
         on_chunk: Called for each chunk that arrives.
     """
 
-    def __init__(
-        self,
-        *,
-        session: Session,
-        served: ServedState,
-        commit_points: optimizers.CommitPoints,
-        peers: Peers,
-        capturer: Capturer,
-        serving: StateServing,
-    ) -> None:
-        self._session = session
-        self._served = served
-        self._commit_points = commit_points
-        self._peers = peers
-        self._capturer = capturer
+    def __init__(self, context: StateContext, serving: StateServing) -> None:
+        super().__init__(context)
         self._serving = serving
         self.current: TensorRestore | None = None
         self.has_received = False

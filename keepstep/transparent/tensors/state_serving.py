@@ -5,23 +5,21 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
 from keepstep.core.worker.events import ServeState
-from keepstep.transparent.tensors.capture import Capturer
-from keepstep.transparent.tensors.optim import optimizers, traits
-from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.serving.served_state import (
-    ServedState,
     ServedTensors,
     UpdateValues,
     used_generators,
 )
 from keepstep.transparent.tensors.serving.source import TensorSource
+from keepstep.transparent.tensors.state_part import StateContext, StatePart
 from keepstep.transparent.tensors.storages import memory
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.worker.process.cuda_graphs import is_capturing
@@ -29,11 +27,8 @@ from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
-if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
 
-
-class StateServing:
+class StateServing(StatePart):
     """Retains the tensors around each update, and offers them.
 
     Methods run on the training thread, or while it waits, unless noted.
@@ -42,21 +37,9 @@ class StateServing:
         missing_gradients: The gradients for which zeros stand in, from a rebuild to its update.
     """
 
-    def __init__(
-        self,
-        *,
-        session: Session,
-        served: ServedState,
-        commit_points: optimizers.CommitPoints,
-        peers: Peers,
-        capturer: Capturer,
-    ) -> None:
-        self._session = session
-        self._served = served
-        self._commit_points = commit_points
-        self._peers = peers
-        self._capturer = capturer
-        self.source = TensorSource(session, served)
+    def __init__(self, context: StateContext) -> None:
+        super().__init__(context)
+        self.source = TensorSource(context.session, context.served)
         self.missing_gradients: Sequence[str] = ()
         self._update: UpdateValues | None = None  # during an update
         self._generators: dict[str, Any] = {}
