@@ -36,7 +36,6 @@ from keepstep.client import job as client
 from keepstep.core.state.nodes import SPARE_LABEL
 from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire.transport.tls import TlsFiles
-from keepstep.worker.mirror.transport import writer as mirror_writer
 from tests.support.certificates import Authority
 
 _PHASE_TIMEOUT_S = 300.0  # simulated time
@@ -49,7 +48,7 @@ _FIRST_NODE_ADDRESS = ipaddress.IPv4Address("127.1.0.1")
 _PR_SET_PDEATHSIG = 1
 _PR_SET_THP_DISABLE = 41
 _M_ARENA_MAX = -8
-_BUFFER_BYTES = 16 << 10  # per connection
+_TLS_BUFFER_BYTES = 16 << 10  # per connection
 _FORK = multiprocessing.get_context("fork")
 
 
@@ -317,8 +316,8 @@ def _save_memory_in_forks() -> None:
     libc = ctypes.CDLL(None)
     libc.prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
     libc.mallopt(_M_ARENA_MAX, 1)
-    asyncio.sslproto.SSLProtocol.max_size = _BUFFER_BYTES
-    mirror_writer.GATHER_BYTES = _BUFFER_BYTES
+    # asyncio fills a buffer of this size for each TLS connection, and has no public setting for it.
+    asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     gc.freeze()  # a collection in a child would copy every page
 
 

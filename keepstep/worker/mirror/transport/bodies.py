@@ -8,6 +8,7 @@ itself, so that no CPU has to read it.
 from __future__ import annotations
 
 import ctypes
+import mmap
 import struct
 import zlib
 from collections import deque
@@ -182,6 +183,13 @@ def _crc_of_columns(piece: memoryview) -> int | None:
     sums = torch.empty(ROW_BYTES, dtype=torch.uint8, device="cpu")
     sum_columns(torch.frombuffer(piece, dtype=torch.uint8), sums)
     return zlib.crc32(memory_of(sums))
+
+
+def new_buffer(size_bytes: int) -> memoryview:
+    """Return writable memory. Unlike a bytearray, a large one takes no pages until they are written."""
+    if size_bytes < GATHER_BYTES:
+        return memoryview(bytearray(size_bytes))
+    return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
 
 
 def _pieces(parts: Iterable[Buffer], scratch: memoryview) -> Iterator[memoryview]:

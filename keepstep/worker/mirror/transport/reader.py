@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import mmap
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +17,7 @@ from keepstep.wire.memory import mirror_memory
 from keepstep.wire.memory.mirror_memory import RequestFile
 from keepstep.wire.mirrors import MirrorEntry, MirrorGet, MirrorRelease, MirrorReply
 from keepstep.wire.transport.bulk import BulkConnection
-from keepstep.worker.mirror.transport.bodies import GATHER_BYTES, LARGE_BYTES, copy_bytes, is_intact
+from keepstep.worker.mirror.transport.bodies import LARGE_BYTES, copy_bytes, is_intact, new_buffer
 from keepstep.worker.mirror.transport.writer import MirrorError, receive_reply
 from keepstep.worker.tensors.buffers import memory_of
 
@@ -64,7 +63,7 @@ class MirrorReader:
     def read(self, key: str, into: memoryview | None = None) -> memoryview:
         """Return an entry's verified bytes, in a new buffer or at the start of `into`."""
         entry = _listed(self, key)
-        data = _buffer(entry.size_bytes) if into is None else into.cast("B")[: entry.size_bytes]
+        data = new_buffer(entry.size_bytes) if into is None else into.cast("B")[: entry.size_bytes]
         if len(data) < entry.size_bytes:
             raise MirrorError(f"the entry {key} has {entry.size_bytes} bytes, but its buffer has {len(data)}")
         if (body := self.map(entry)) is not None:
@@ -249,10 +248,3 @@ def _listed(reader: MirrorReader, key: str) -> MirrorEntry:
     if key not in reader.entries:
         raise MirrorError(f"the mirror on {reader.node} has no entry {key}")
     return reader.entries[key]
-
-
-def _buffer(size_bytes: int) -> memoryview:
-    """Return writable memory. Unlike a bytearray, a large one is not filled with zeros first."""
-    if size_bytes < GATHER_BYTES:
-        return memoryview(bytearray(size_bytes))
-    return memoryview(mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))

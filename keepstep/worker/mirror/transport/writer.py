@@ -26,6 +26,7 @@ from keepstep.worker.mirror.transport.bodies import (
     Buffer,
     HostBody,
     description_checksum,
+    new_buffer,
 )
 from keepstep.worker.mirror.transport.delay import MirrorTraffic
 from keepstep.worker.mirror.transport.mapping import MirrorMapping
@@ -243,7 +244,7 @@ class MirrorWriter:
                 opened, self.entries = open_mirror(connection)
                 self._map(opened)
                 self._acknowledge(0, opened)
-                scratch = memoryview(bytearray(GATHER_BYTES))
+                scratch = new_buffer(GATHER_BYTES)
                 while (change := self._take(is_main=True)) is not None:
                     if change.suits_data_connection and not self._data_threads:
                         self._start_data_threads(opened)
@@ -298,7 +299,7 @@ class MirrorWriter:
             pause_s = min(2 * pause_s, LAST_REJOIN_S)
 
     def _send_large_entries(self, connection: BulkConnection) -> None:
-        scratch = memoryview(bytearray(GATHER_BYTES))
+        scratch = new_buffer(GATHER_BYTES)
         change = None
         with self._changed:
             self._ready_data_connections += 1
