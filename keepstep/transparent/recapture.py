@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent import backward_loss
+from keepstep.transparent.collectives.graph_issuer import GraphIssuer
 from keepstep.transparent.collectives.graphs import graph_table
 from keepstep.transparent.collectives.issuer import Issuer
 from keepstep.transparent.snapshot.type_rules.cuda_rules import forget_capture
@@ -27,17 +28,17 @@ from keepstep.worker.session.faults import Faults
 # The number of eager calls that a wrapper began with. It is an ordinary attribute, so snapshots carry it.
 _EAGER_CALLS = "_keepstep_eager_calls"
 
-_issuer: Issuer | None = None
+_issuer: GraphIssuer | None = None
 _faults: Faults | None = None
 _is_in_call = False
 
 
 def attach(issuer: Issuer, faults: Faults | None = None) -> None:
-    """Start to steer the wrappers and to check replays. Until then, and in model-aware mode, both work as under torchrun."""
+    """Start to control the wrappers and to check replays. Until then, and in model-aware mode, both work as under torchrun."""
     global _issuer, _faults
     _faults = faults
-    _issuer = issuer
-    graph_table.on_replay = issuer.replay_graph
+    _issuer = GraphIssuer(issuer)
+    graph_table.on_replay = _issuer.replay_graph
 
 
 def is_in_wrapper() -> bool:
@@ -120,7 +121,7 @@ class GraphWrappers:
             recorder.add(loss)
         return output
 
-    def _prepare(self, issuer: Issuer, wrapper: Any) -> None:
+    def _prepare(self, issuer: GraphIssuer, wrapper: Any) -> None:
         remaining = getattr(wrapper, self._countdown)
         needed = vars(wrapper).setdefault(_EAGER_CALLS, max(1, remaining))
         if issuer.begin_graphed_call():

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -21,7 +21,7 @@ from keepstep.transparent.collectives.connections.dispatcher import Dispatcher
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.connections.unobserved import UnobservedResults
 from keepstep.transparent.collectives.faking import fake_collective
-from keepstep.transparent.collectives.graphs import FAKED, CapturedCall, GraphContents, graph_table
+from keepstep.transparent.collectives.graphs import FAKED, graph_table
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, Mode
 from keepstep.transparent.collectives.operations.calls import (
     MESSAGES,
@@ -38,7 +38,7 @@ from keepstep.transparent.collectives.operations.work import PendingWork
 from keepstep.transparent.collectives.tap import Tap, Traffic
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.process.executor_tasks import SubmitSite, tasks
-from keepstep.wire.memory.flight_recorder import CODES, group_label
+from keepstep.wire.memory.flight_recorder import group_label
 from keepstep.worker.groups.call_forms import UNSET_TIMEOUT, RawCall, is_synchronous
 from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
@@ -46,7 +46,7 @@ from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.work import BatchWork, DoneWork, WaitTimer, flattened
 from keepstep.worker.process import overhead
-from keepstep.worker.process.cuda_graphs import is_capturing, note_captured_collective, relaxed_capture_mode
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.forked_children import ThreadLocal
@@ -58,7 +58,7 @@ POLL_S = 0.05  # a failure does not notify the log's condition
 # waits on a later channel for one that has exited is left to its group's timeout.
 MAX_COUNTED_CHANNELS = 1024
 _NATIVE: Any = torch._C._distributed_c10d
-_ON_CURRENT_STREAM = DoneWork([])
+ON_CURRENT_STREAM = DoneWork([])
 
 IN_THREAD = (
     "it runs in a thread of the script, which a replay cannot order",
@@ -81,6 +81,7 @@ class Issuer:
 
     Attributes:
         on_diverged: Called on any thread if this replacement's collectives differ from the lost rank's.
+        on_capture: Gets the arguments of `issue` while a CUDA graph is captured. `GraphIssuer` sets it.
         dispatcher: None while entries must wait for the next generation. `Reconnector` sets it, under the log's lock.
         routes: Those of the groups that have launched a direct collective in this segment, outside a replay. The
             log is of no use after that, so their later NCCL collectives are direct without another decision.
@@ -94,7 +95,7 @@ class Issuer:
     """
 
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self.session = session
         self._groups = session.groups
         self._segment = session.segment
         log = self.log = CollectiveLog()
@@ -102,6 +103,7 @@ class Issuer:
         # Both the process and its record in shared memory hold them.
         self.results = WarmupResultCache(lambda: log.limit_bytes // 2)
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
+        self.on_capture: Callable[..., Any] = functools.partial(self.pass_through, problem=CAPTURED)
         self.is_replacement = False
         self.router = Router(log)
         self.direct = DirectOperations()
@@ -112,8 +114,6 @@ class Issuer:
         self.dispatcher: Dispatcher | None = None
         self.agreement: Agreement | None = None
         self.recoveries = 0
-        # In a call that may capture a wrapper's graph: the name of a collective in each graph that it has captured.
-        self._call_graphs: dict[object, str] | None = None
         self.lasting_problems: dict[str, Problem] = {}
         self.counts_unlogged = True
         self.has_untracked_work = False
@@ -131,13 +131,13 @@ class Issuer:
     def go_live(self) -> None:
         """End the warm-up, and clear `session.groups.warming_up`. Call after `load_state` and before `start_replay`."""
         if graph_table.has_unseen_fakes:
-            self._reject(FAKED)
+            self.reject(FAKED)
         self.results.clear()
         self.recoveries += 1
         self.is_replacement = True
         self.log.in_setup = False
-        with self._session.lock:
-            self._session.groups.set_state(warming_up=False)
+        with self.session.lock:
+            self.session.groups.set_state(warming_up=False)
 
     def end_segment(self) -> None:
         """Forget the segment's results, routes and recovery. Hold the log's lock."""
@@ -159,14 +159,14 @@ class Issuer:
             return True
         if (agreement := self.agreement) is None:
             return False
-        return clock.running_s() - agreement.reached_s < timeout_s(self._session, "communicator")
+        return clock.running_s() - agreement.reached_s < timeout_s(self.session, "communicator")
 
     def give_up_group(self, spec: GroupSpec, reason: str) -> None:
         """Make a gloo group's pending and later operations raise, after a timeout. Call without the log's lock."""
         problem = Problem(f"the process group of ranks {group_label(spec.ranks, 0)}", *TIMED_OUT)
         self.lasting_problems["timeout"] = self.log.problems["timeout"] = problem
         self.timed_out[spec.key] = reason
-        self._session.retries_exceptions = False
+        self.session.retries_exceptions = False
         self.log.fail_pending(RuntimeError(reason), spec.key)
 
     def _can_retry(self) -> bool:
@@ -207,7 +207,7 @@ class Issuer:
             task.site.communicates = True
         if groups.warming_up:
             groups.faked_collectives += len(calls)
-            if sample is not None and sample.is_cuda and is_capturing():
+            if sample is not None and is_capturing(sample):
                 graph_table.add_faked()
             return _one_work([fake_collective(group, call, mode, self.results, self.tap) for call in calls])
         if group.spec.key not in self.table.specs:
@@ -222,18 +222,19 @@ class Issuer:
             return self._issue_in_thread(group, calls, mode)
         groups.collectives += len(calls)
         self._segment.collectives = groups.collectives  # shows which rank is missing in a hang
-        if sample is not None and sample.is_cuda and torch.cuda.is_current_stream_capturing():
-            return self._capture(group, calls, mode)
-        if not all(is_replayable(name) for name, _ in calls):
-            return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
+        if sample is not None and is_capturing(sample):
+            return self.on_capture(group, calls, mode)
+        for operation, _ in calls:
+            if not is_replayable(operation):
+                return self.pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self.log.retains and self.agreement is None:
-            return self._pass_through(group, calls, mode, None)
+            return self.pass_through(group, calls, mode, None)
         parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
         names = [group.channel_of(call) for call in parsed]
         if parsed[0].device.type == "cuda":
             return self._issue_on_device(group, calls, parsed, names, mode)
         if not all(call.fits_scratch for call in parsed):
-            work = self._pass_through(group, calls, mode, UNUSUAL_TENSORS)
+            work = self.pass_through(group, calls, mode, UNUSUAL_TENSORS)
             self.results.unrecorded = Problem(at_script_line(name), *UNUSUAL_TENSORS)
             return work
         return self._log_and_launch(group, parsed, names, mode)
@@ -250,7 +251,7 @@ class Issuer:
         key = group.spec.key
         pending = self._pending.get(key)
         if pending is not None and (pending.latest.is_completed() or any(map(pending.overlaps, calls))):
-            self._wait_for_logged(key)
+            self.wait_for_logged(key)
         if link := self._direct_link(group, calls, names, mode):
             return self._launch_direct(link, group, raw, calls, names, mode)
         work = self._log_and_launch(group, calls, names, mode)
@@ -258,12 +259,17 @@ class Issuer:
             work.wait()
         return work
 
-    def _wait_for_logged(self, key: str) -> None:
+    def wait_for_logged(self, key: str) -> None:
         """Wait until the script's tensors have the results of a group's logged NCCL collectives."""
         if (pending := self._pending.get(key)) is not None:
             pending.latest.wait_quietly()
             if not _this_thread.is_scripts:  # else the training thread may have added to it
                 self._pending.pop(key, None)
+
+    def wait_for_all_logged(self) -> None:
+        """Call `wait_for_logged` for each group."""
+        for key in list(self._pending):
+            self.wait_for_logged(key)
 
     def _issue_in_thread(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
         """Log the gloo collectives of this segment's thread pool tasks, and pass all others through.
@@ -282,7 +288,7 @@ class Issuer:
             ):
                 names = [group.channel_of(call) for call in parsed]
                 return self._log_and_launch(group, parsed, names, mode, task.site)
-        return self._pass_through(group, calls, mode, IN_THREAD)
+        return self.pass_through(group, calls, mode, IN_THREAD)
 
     def _before_device_barrier(self, group: LoggedGroup, device_ids: list[int]) -> None:
         """Wait for what NCCL's barrier would: the group's collectives and the current stream."""
@@ -352,13 +358,20 @@ class Issuer:
         self.check_recoverable()
         return None
 
+    def await_link(self, key: str) -> GenerationGroups:
+        """Wait until a call on this group would follow all logged ones. Hold the log's lock."""
+        while (link := self._ready_link(key)) is None:
+            self.log.lock.wait(POLL_S)
+        return link
+
     def check_recoverable(self) -> None:
         """Raise RuntimeError after a failure that no generation will follow."""
         groups = self._groups
-        if (groups.observing and groups.failed) or (groups.aborted and self._session.released):
+        if (groups.observing and groups.failed) or (groups.aborted and self.session.released):
             raise RuntimeError(groups.failed or "the other ranks have exited")
 
-    def _route(self, link: GenerationGroups, key: str, channel: str) -> DirectRoute:
+    def new_route(self, link: GenerationGroups, key: str, channel: str) -> DirectRoute:
+        """Return the route of one of a group's channels."""
         return DirectRoute(
             link=link,
             group=key,
@@ -379,7 +392,7 @@ class Issuer:
     ) -> DirectWork:
         began_ns = time.monotonic_ns()
         key = group.spec.key
-        route = self._route(link, key, names[0])
+        route = self.new_route(link, key, names[0])
         observers: list[Callable[[], Any]] = []
         is_message = calls[0].name in MESSAGES
         has_own_communicator = is_message and mode is not Mode.BATCH and route.inner.has_pair_communicators
@@ -392,25 +405,14 @@ class Issuer:
             if (result_key := None if mode is Mode.BUCKET else self._reserve(call)) is not None:
                 observers.append(functools.partial(self._record_outputs, result_key, call))
             self.traffic.count(call)
-        overhead.count_collective(time.monotonic_ns() - began_ns)
+        spent_ns = time.monotonic_ns() - began_ns
         if self.tap is not None:
             self.unobserved.observe_used_by(f"{key}/cuda", calls)  # the tap reads the inputs now
             for call, name in zip(calls, names, strict=True):
                 on_result = self.tap.issued(name, call.name, call.sent)
                 observers.append(functools.partial(on_result, call.outputs))
-        try:
-            if mode is Mode.BATCH:
-                work = route.inner.launch_batch(raw)
-            else:
-                work = route.inner.launch(raw[0], calls[0].device)
-        except RuntimeError as error:
-            route.on_launch_error(error)
-        positions = [] if route.recorder is None else [call.enter(route.recorder) for call in calls]
-        self.direct.add(route, work, calls[0].name, positions)
-        outputs = [one for call in calls for one in (call.inputs if call.name == "send" else call.outputs)]
-        is_async = not is_synchronous(raw[-1][1])
-        handle = self.unobserved.handle_of(route, work, outputs, observers, is_async=is_async)
-        if observers and not is_async:
+        handle = self._launch_tracked(route, raw, calls, observers, spent_ns, is_batch=mode is Mode.BATCH)
+        if observers and is_synchronous(raw[-1][1]):
             handle.wait()
         return handle
 
@@ -431,6 +433,7 @@ class Issuer:
                 is_on_gpu = sample.is_cuda
             case _:
                 return None
+        # This is `is_capturing(sample)`, with one call less.
         if not is_on_gpu or torch.cuda.is_current_stream_capturing():
             return None
         call = CallSummary(name, arguments, nccl=True)
@@ -439,23 +442,41 @@ class Issuer:
         # The route's first launch has added this key, so the readers of the counts need no lock against this.
         self.log.unlogged[route.channel] += 1
         self.traffic.count(call)
-        result_key = None if mode is Mode.BUCKET else self._reserve(call)
-        launch_began_ns = time.monotonic_ns()
+        observers: list[Callable[[], Any]] = []
+        if mode is not Mode.BUCKET and (result_key := self._reserve(call)) is not None:
+            observers = [functools.partial(self._record_outputs, result_key, call)]
+        return self._launch_tracked(route, (raw,), (call,), observers, time.monotonic_ns() - began_ns)
+
+    def _launch_tracked(
+        self,
+        route: DirectRoute,
+        raw: Sequence[RawCall],
+        calls: Sequence[CallSummary],
+        observers: list[Callable[[], Any]],
+        spent_ns: int,
+        *,
+        is_batch: bool = False,
+    ) -> DirectWork:
+        """Launch direct calls, and return the script's handle. `spent_ns` is the caller's share of the overhead."""
         try:
-            work = route.inner.launch(raw, call.device)
+            work = route.inner.launch_batch(raw) if is_batch else route.inner.launch(raw[0], calls[0].device)
         except RuntimeError as error:
             route.on_launch_error(error)
-        launch_ns = time.monotonic_ns() - launch_began_ns  # it waits for the GPU if the queue is full
-        self.direct.add(route, work, name, () if route.recorder is None else (call.enter(route.recorder),))
-        if result_key is None and route.channel not in self.unobserved.handles:
-            handle = DirectWork(work, call.outputs, (), route.hold_script)
+        # The launch is no overhead: it waits for the GPU if the queue is full.
+        launched_ns = time.monotonic_ns()
+        positions: list[int] = []
+        outputs: list[Tensor] = []
+        for call in calls:
+            outputs += call.inputs if call.name == "send" else call.outputs
+            if route.recorder is not None:
+                positions += [call.enter(route.recorder)]
+        self.direct.add(route, work, calls[0].name, positions)
+        if observers or route.channel in self.unobserved.handles:
+            is_async = not is_synchronous(raw[-1][1])
+            handle = self.unobserved.handle_of(route, work, outputs, observers, is_async=is_async)
         else:
-            observers: list[Callable[[], Any]] = []
-            if result_key is not None:
-                observers.append(functools.partial(self._record_outputs, result_key, call))
-            is_async = not is_synchronous(arguments)
-            handle = self.unobserved.handle_of(route, work, call.outputs, observers, is_async=is_async)
-        overhead.count_collective(time.monotonic_ns() - began_ns - launch_ns)
+            handle = DirectWork(work, outputs, (), route.hold_script)
+        overhead.count_collective(spent_ns + time.monotonic_ns() - launched_ns)
         return handle
 
     def _record_outputs(self, key: Key, call: CallSummary) -> None:
@@ -470,136 +491,12 @@ class Issuer:
     def _hold_script(self, link: GenerationGroups, error: RuntimeError) -> NoReturn:
         """Keep the script from the outputs of a failed direct collective. The recovery ends this process."""
         link.fail(str(error))
-        while not (self._groups.observing or self._session.released):
+        while not (self._groups.observing or self.session.released):
             time.sleep(POLL_S)
         raise error
 
-    # ---- CUDA graphs ----------------------------------------------------------------------------
-
-    def begin_graphed_call(self) -> bool:
-        """Return whether a wrapper may capture or replay its graph, until `end_graphed_call`. All ranks agree on it.
-
-        NCCL requires that agreement, and a survivor's log cannot serve a graph. So a repeated segment is eager.
-        """
-        log = self.log
-        self.traffic.graphed_calls += 1
-        if self._groups.warming_up:
-            return False
-        for key in list(self._pending):  # a capture cannot wait for these
-            self._wait_for_logged(key)
-        with log.lock:
-            while self.dispatcher is None or self.dispatcher.link.is_broken:
-                if self._groups.observing or self._session.released:
-                    break
-                log.lock.wait(POLL_S)
-            if self.is_replacement or self.agreement is not None:
-                return False
-            log.is_replayable = False  # so the call cannot continue in another generation
-        self._call_graphs = {}
-        return True
-
-    def end_graphed_call(self, own_graph: object) -> None:
-        """End protection if the call has captured collectives in any graph but the wrapper's own."""
-        graphs = self._call_graphs or {}
-        self._call_graphs = None
-        for graph, name in graphs.items():
-            if graph is not own_graph:
-                self._note_lasting_graph(name)
-
-    def _note_lasting_graph(self, name: str) -> None:
-        """End protection, because a graph that nothing would capture again holds the collective `name`."""
-        note_captured_collective()
-        with self.log.lock:
-            self.lasting_problems["graph"] = self.log.problems["graph"] = Problem(name, *CAPTURED)
-
-    def _capture(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
-        """Add NCCL operations to the graph that the current stream captures."""
-        log = self.log
-        key = group.spec.key
-        first_name = calls[0][0]
-        graphs = graph_table.capturing()
-        if not (group.spec.uses_nccl and is_replayable(first_name)):
-            self._note_lasting_graph(first_name)
-            return self._pass_through(group, calls, mode, CAPTURED)
-        if self._call_graphs is None or not graphs:
-            self._note_lasting_graph(first_name)
-        self._wait_for_logged(key)
-        with log.lock:
-            log.is_replayable = False
-            while (link := self._ready_link(key)) is None:
-                log.lock.wait(POLL_S)
-        assert isinstance(link.fabric, NcclFabric)
-        for graph in graphs:
-            if self._call_graphs is not None and graph not in self._call_graphs:
-                self._call_graphs[graph] = first_name
-                link.fabric.graph_destroyers[graph] = graph_table.destroyer_of(graph)
-        for name, arguments in calls:
-            call = CallSummary(name, arguments, nccl=True)
-            route = self._route(link, key, group.channel_of(call))
-            graph_table.add(CapturedCall(route, name, call.output_bytes))
-        try:
-            return route.inner.launch_captured(calls, grouped=mode is Mode.BATCH) or _ON_CURRENT_STREAM
-        except RuntimeError as error:
-            if "graph" in self.lasting_problems:
-                raise
-            with relaxed_capture_mode():
-                route.on_launch_error(error)
-
-    def replay_graph(self, contents: GraphContents, replay: Callable[[], None]) -> None:
-        """Replay a graph that holds collectives, as one direct collective on each of its channels."""
-        log = self.log
-        if self._groups.warming_up:
-            replay()
-            return
-        calls = list(contents.first_calls.values())
-        for call in calls:
-            self._wait_for_logged(call.route.group)
-        with log.lock:
-            # After a failure in this segment, the rank restarts. That is no reason to reject the graph.
-            while self.dispatcher is None and not log.is_replayable:
-                self.check_recoverable()
-                log.lock.wait(POLL_S)
-            reason = contents.why_not_replayable()
-            log.is_replayable = False
-            if self.counts_unlogged:
-                log.unlogged.update(contents.counts)
-        if reason:
-            self._reject(reason)
-        self._groups.collectives += contents.counts.total()
-        self._segment.collectives = self._groups.collectives
-        if log.retains:
-            self._replay_tracked(calls, contents.lock, replay)
-        else:
-            note_captured_collective()  # no abort may release an untracked graph's kernels
-            replay()
-
-    def _replay_tracked(
-        self, calls: list[CapturedCall], lock: threading.Lock, replay: Callable[[], None]
-    ) -> None:
-        fabric = calls[0].route.link.fabric
-        assert isinstance(fabric, NcclFabric)
-        stream = torch.cuda.current_stream(fabric.device)
-        work = DeviceWork(fabric)
-        work.reached = stream.record_event()
-        # The launch blocks on a full queue, so the work is tracked first.
-        fabric.may_hold_unsent_data = True
-        fabric.note_launch(work)
-        for route, name, output_bytes in calls:
-            positions = []
-            # A receive that stays open until the graph ends would look like a wait for its sender.
-            if route.recorder is not None and name not in MESSAGES:
-                positions.append(route.recorder.enter(CODES[name], output_bytes))
-            self.direct.add(route, work, f"a CUDA graph with {name}", positions)
-        try:
-            with lock:
-                fabric.check()
-                replay()
-        except RuntimeError as error:
-            calls[0].route.on_launch_error(error)
-        finally:
-            work.note_ordered(stream)
-
-    def _reject(self, reason: str) -> NoReturn:
+    def reject(self, reason: str) -> NoReturn:
+        """Give up the rank, because its script must not continue."""
         self.on_diverged(reason)
         raise RuntimeError(reason)
 
@@ -628,7 +525,7 @@ class Issuer:
             dispatcher = self.dispatcher
             launches = not mismatch and dispatcher is not None and dispatcher.enqueue(entries)
         if mismatch:
-            self._reject(mismatch)
+            self.reject(mismatch)
         if launches and dispatcher is not None:
             dispatcher.launch(entries)
         for call, work in zip(calls, works, strict=True):
@@ -698,7 +595,7 @@ class Issuer:
 
     # ---- passed through -------------------------------------------------------------------------
 
-    def _pass_through(
+    def pass_through(
         self, group: LoggedGroup, calls: list[RawCall], mode: Mode, problem: tuple[str, str] | None
     ) -> Any:
         """Run the calls on the script's own tensors, and return the backend's own work."""
@@ -710,7 +607,7 @@ class Issuer:
         ]
         is_on_device = bool(parsed) and parsed[0].device.type == "cuda"
         if is_on_device:
-            self._wait_for_logged(key)
+            self.wait_for_logged(key)
         with log.lock:
             if is_on_device and problem is None:
                 self._untracked_groups.add(key)
@@ -724,21 +621,20 @@ class Issuer:
             if problem is not None:
                 self.has_untracked_work |= any(call.device.type == "cuda" for call in parsed)
                 log.problems.setdefault(problem[0], Problem(calls[0][0], *problem))
-            while (link := self._ready_link(key)) is None:
-                log.lock.wait(POLL_S)
+            link = self.await_link(key)
             is_final = not log.retains and self.agreement is None
             link.note_unlogged(key, parsed, self.table.timeout_s(key) if is_final else None)
             inner = link.inners[key]
         if problem is None and mode is not Mode.BATCH and is_on_device:
             # PyTorch's C++ callers cannot take None from a group that is written in Python.
-            return inner.launch_untracked(calls[0]) or _ON_CURRENT_STREAM
+            return inner.launch_untracked(calls[0]) or ON_CURRENT_STREAM
         batched = isinstance(inner, NcclGroup) and mode is Mode.BATCH
         with inner.batch() if batched else contextlib.nullcontext():
             works = [getattr(inner, name)(*arguments) for name, arguments in calls]
         if isinstance(works[-1], DeviceWork):
             if is_synchronous(calls[-1][1]):
                 works[-1].block_stream()
-                return _ON_CURRENT_STREAM
+                return ON_CURRENT_STREAM
             return works[-1].native or works[-1]  # without a native work, `wait` raises the launch's error
         return _one_work(works)
 

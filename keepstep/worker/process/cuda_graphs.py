@@ -38,9 +38,13 @@ _has_captured_collective = False
 _has_lent_communicator = False
 
 
-def is_capturing() -> bool:
-    """Return whether the current stream is being captured. Creates no CUDA context."""
-    return has_current_context() and torch.cuda.is_current_stream_capturing()
+def is_capturing(tensor: torch.Tensor | None = None) -> bool:
+    """Return whether the current stream is being captured. Creates no CUDA context.
+
+    With a `tensor`, return whether work on it would be captured, which takes fewer calls.
+    """
+    uses_gpu = has_current_context() if tensor is None else tensor.is_cuda
+    return uses_gpu and torch.cuda.is_current_stream_capturing()
 
 
 def select_gpu(device: torch.device | int) -> None:

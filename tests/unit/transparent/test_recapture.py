@@ -8,6 +8,7 @@ import torch
 from keepstep.patching.patches import Patches
 from keepstep.transparent import backward_loss, library_limits, recapture
 from keepstep.transparent.collectives import issuer as issuer_module
+from keepstep.transparent.collectives.graph_issuer import GraphIssuer
 from keepstep.transparent.collectives.graphs import FAKED, OUTDATED, CapturedCall, GraphTable
 from keepstep.transparent.integrations.torchtitan import INTEGRATIONS
 from tests.unit.transparent.collectives.cluster import Cluster
@@ -27,7 +28,7 @@ def cluster(tmp_path):
 @pytest.fixture
 def issuer(cluster, monkeypatch):
     issuer = cluster.ranks[0].collectives.issuer
-    monkeypatch.setattr(recapture, "_issuer", issuer)
+    monkeypatch.setattr(recapture, "_issuer", GraphIssuer(issuer))
     monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
     return issuer
 
@@ -113,13 +114,13 @@ def test_unknown_subclass_runs_unprotected(issuer, monkeypatch):
 @pytest.mark.parametrize("reason", [FAKED, OUTDATED], ids=["faked", "outdated"])
 def test_rank_rejects_a_graph_with_invalid_collectives(cluster, issuer, reason):
     table = GraphTable()
-    table.on_replay = issuer.replay_graph
+    table.on_replay = GraphIssuer(issuer).replay_graph
     graph = Graph()
     table.capture_begin(id, graph)
     if reason == FAKED:
         table.add_faked()
     else:
-        route = issuer._route(issuer.dispatcher.link, issuer.table.world.key, "channel")
+        route = issuer.new_route(issuer.dispatcher.link, issuer.table.world.key, "channel")
         table.add(CapturedCall(route, "allreduce", 4))
     table.capture_end(id, graph)
     cluster.replace(1)
