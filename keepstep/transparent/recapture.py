@@ -147,6 +147,4 @@ class GraphWrappers:
 
 def _all_gradients() -> Iterator[Tensor]:
     for optimizer in tracked_optimizers():
-        yield from (
-            parameter.grad for parameter in traits.parameters_of(optimizer) if parameter.grad is not None
-        )
+        yield from traits.gradients_of(traits.parameters_of(optimizer))

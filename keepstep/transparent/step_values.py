@@ -35,6 +35,7 @@ from keepstep.core.repeated_step import (
     StepValues,
     compare_attempts,
 )
+from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.loaders import checksums, scope
 from keepstep.transparent.tensors.optim import traits
@@ -291,19 +292,18 @@ def data_checksum(batch: object) -> int | None:
 def _gradient_sums(optimizer: Optimizer) -> list[float]:
     """Return the sum of evenly spaced samples of this rank's gradients, or nothing if none can be read."""
     sums = torch.zeros(GRADIENT_SUMS, dtype=torch.float32, device="cpu")
-    for parameter in traits.grouped_parameters(optimizer):
-        # Megatron uses the second attribute for a gradient whose dtype differs from its parameter's.
-        for gradient in (parameter.grad, getattr(parameter, "decoupled_grad", None)):
-            if gradient is not None and not gradient.is_sparse and readable_values(gradient) is not None:
-                local = local_part(gradient)
-                # An odd stride does not stay in one column of the usual matrices.
-                stride = math.ceil(local.numel() / GRADIENT_SUMS) | 1
-                samples = local.take(torch.arange(0, local.numel(), stride, device=local.device))
-                sums[: len(samples)] += samples.cpu().real
+    for gradient in traits.gradients_of(traits.grouped_parameters(optimizer)):
+        if not gradient.is_sparse and readable_values(gradient) is not None:
+            local = local_part(gradient)
+            # An odd stride does not stay in one column of the usual matrices.
+            stride = math.ceil(local.numel() / GRADIENT_SUMS) | 1
+            samples = local.take(torch.arange(0, local.numel(), stride, device=local.device))
+            sums[: len(samples)] += samples.cpu().real
     return sums.tolist() if sums.any() else []
 
 
 recorder = StepRecorder()
+_patches = Patches()
 
 
 def install() -> None:
@@ -319,4 +319,10 @@ def install() -> None:
 
     never_compile(StepRecorder.add_batch)
     scope.on_batch = recorder.add_batch
-    torch_patches.assign(_BaseDataLoaderIter, "__next__", next_batch)
+    _patches.assign(_BaseDataLoaderIter, "__next__", next_batch)
+    torch_patches.on_remove(uninstall)
+
+
+def uninstall() -> None:
+    """Give DataLoaders their own `__next__` back."""
+    _patches.remove()

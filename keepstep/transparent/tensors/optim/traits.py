@@ -6,7 +6,7 @@ example, shows it one group per `step()`. And its update may communicate, as Muo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -23,6 +23,15 @@ _deferring: WeakIdKeyDictionary = WeakIdKeyDictionary()
 def grouped_parameters(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters that a step would update now."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def gradients_of(parameters: Iterable[Tensor]) -> Iterator[Tensor]:
+    """Yield the gradients that the parameters have."""
+    for parameter in parameters:
+        # Megatron uses the second attribute for a gradient whose dtype differs from its parameter's.
+        for gradient in (parameter.grad, getattr(parameter, "decoupled_grad", None)):
+            if gradient is not None:
+                yield gradient
 
 
 def hides_parameters(optimizer: Optimizer) -> bool:
