@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import os
 import queue
 import random
@@ -51,6 +52,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--count", type=_positive, default=30, help="the size of the sample (default: 30)")
     add("--seed", type=int, default=0, help="the seed of the sample (default: 0)")
     add("--files", type=_positive, default=12, help="how many of the nearest test files to run (default: 12)")
+    add("--slow-files", type=_positive, default=2, help="how many of them run their slow tests (default: 2)")
     add("--tests", nargs="+", metavar="PATH", help="run these files or folders instead of the nearest")
     add("--timeout", type=_positive, default=180, metavar="SECONDS", help="for each test (default: 180)")
     add("--processes", type=_positive, default=2, help="how many mutants to try at once (default: 2)")
@@ -95,6 +97,7 @@ def _run(root: Path, plan: dict[Mutant, list[str]], options: argparse.Namespace)
     idle: queue.SimpleQueue[Workspace] = queue.SimpleQueue()
     cancelled = threading.Event()
     counts: Counter[Outcome] = Counter()
+    slow_files = len(options.tests) if options.tests else options.slow_files
 
     def try_in_idle_workspace(mutant: Mutant) -> TrialResult:
         workspace = idle.get()
@@ -106,7 +109,9 @@ def _run(root: Path, plan: dict[Mutant, list[str]], options: argparse.Namespace)
     with contextlib.ExitStack() as stack:
         for _ in range(min(options.processes, len(plan))):
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="mutant-"))
-            idle.put(Workspace(root, Path(folder), options.timeout, cancelled))
+            idle.put(
+                Workspace(root, Path(folder), cancelled, timeout_s=options.timeout, slow_files=slow_files)
+            )
         pool = ThreadPoolExecutor(idle.qsize())
         stack.callback(pool.shutdown, cancel_futures=True)
         stack.callback(cancelled.set)
@@ -130,6 +135,7 @@ def _show(heading: str, *details: str) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()  # collections would scan the syntax trees again and again
     # The tests have their own sessions, so only this process can end them.
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:

@@ -75,8 +75,7 @@ def changed_mutants(root: Path, since: str) -> list[Mutant]:
     return [
         mutant
         for path in sorted({*changed, *untracked})
-        for mutant in mutants_of(root, path)
-        if path in untracked or mutant.node.lineno in changed[path]
+        for mutant in mutants_of(root, path, changed.get(path))
     ]
 
 
@@ -91,12 +90,15 @@ def named_mutants(root: Path, name: str) -> list[Mutant]:
     return found
 
 
-def mutants_of(root: Path, path: str) -> list[Mutant]:
+def mutants_of(root: Path, path: str, lines: set[int] | None = None) -> list[Mutant]:
+    """Return the mutants that begin in `lines`, or anywhere in the file."""
     try:
         tree = ast.parse((root / path).read_bytes())
     except SyntaxError as error:
         raise MutationError(f"{path}:{error.lineno}: {error.msg}") from None
-    return list(_walk(tree, path, function=None))
+    return [
+        mutant for mutant in _walk(tree, path, function=None) if lines is None or mutant.node.lineno in lines
+    ]
 
 
 def _walk(node: ast.AST, path: str, function: str | None) -> Iterator[Mutant]:

@@ -36,6 +36,10 @@ class Progress:
         self._file.close()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--slow-files", type=int, help="how many of the first files also run their slow tests")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(Progress(config.invocation_params.dir / PROGRESS_FILE))
 
@@ -45,8 +49,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Run the files in the given order, and the slow tests of each file last."""
     omitted = set((config.invocation_params.dir / OMITTED_FILE).read_text().splitlines())
     positions = {Path(os.path.abspath(path)): index for index, path in enumerate(config.args)}
-    items[:] = [item for item in items if item.nodeid not in omitted]
-    items.sort(key=lambda item: (positions.get(item.path, 0), item.get_closest_marker("slow") is not None))
+    order = {}
+    for item in items:
+        position = positions.get(item.path, 0)
+        is_slow = item.get_closest_marker("slow") is not None
+        if item.nodeid not in omitted and (position < config.getoption("slow_files") or not is_slow):
+            order[item] = (position, is_slow)
+    items[:] = sorted(order, key=order.__getitem__)
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -14,6 +14,9 @@ from pathlib import Path
 from tests.mutation.mutants import PACKAGE, Mutant, git
 
 FOLDERS = ("tests/unit", "tests/scenarios", "tests/sim")
+_NEARBY_LINES = 4
+_WORD_WEIGHT = 0.25  # the vote of each word in the lines around the mutant
+_WORD = re.compile(r"\w{4,}")
 _IMPORT = re.compile(r"\bfrom ([\w.]+) import (\([^)]*\)|.*)")
 
 
@@ -28,6 +31,7 @@ class Relevance:
             for path in (root / folder).rglob("*.py")
         }
         self._tests = {path for path in self._texts if path.startswith(FOLDERS) and "/test_" in path}
+        self._words = {test: set(_WORD.findall(self._texts[test])) for test in self._tests}
         self._imports = {path: _imported_names(text) for path, text in self._texts.items()}
 
     def nearest_first(self, mutant: Mutant) -> list[str]:
@@ -36,6 +40,13 @@ class Relevance:
         for clue in self._clues(mutant):
             tests = clue & self._tests
             votes.update({test: 1 / len(tests) for test in tests})
+        lines = self._texts[mutant.path].splitlines()
+        nearby = lines[max(0, mutant.node.lineno - 1 - _NEARBY_LINES) : mutant.node.lineno + _NEARBY_LINES]
+        for word in sorted({mutant.function, *_WORD.findall(" ".join(nearby))}):
+            tests = {test for test in self._tests if word in self._words[test]}
+            # Without another clue, a shared word is mostly a coincidence.
+            related = (test for test in tests if votes[test])
+            votes.update({test: _WORD_WEIGHT / len(tests) for test in related})
         return sorted(self._tests, key=lambda test: (-votes[test], test))
 
     def _clues(self, mutant: Mutant) -> Iterator[set[str]]:
@@ -48,7 +59,6 @@ class Relevance:
         importers = self._importers({mutant.path})
         yield importers
         yield self._importers(importers)
-        yield {test for test in self._tests if f"{mutant.function}(" in self._texts[test]}
         yield self._committed_with(mutant)
 
     def _importers(self, paths: set[str]) -> set[str]:

@@ -41,7 +41,10 @@ class PytestRun:
 class Workspace:
     """Holds the copy in `folder`. Use it from one thread at a time; `cancelled` ends its tests."""
 
-    def __init__(self, root: Path, folder: Path, timeout_s: float, cancelled: threading.Event) -> None:
+    def __init__(
+        self, root: Path, folder: Path, cancelled: threading.Event, *, timeout_s: float, slow_files: int
+    ) -> None:
+        self._slow_files = slow_files
         self._folder = folder
         self._copy = folder / "checkout"
         self._log = folder / "pytest.log"
@@ -61,6 +64,8 @@ class Workspace:
             "PYTEST_ADDOPTS": "",
             "CUDA_VISIBLE_DEVICES": "",
         }
+        if users.can_switch():
+            self._environment.pop("PYENV_ROOT", None)  # tests search it, but the user cannot read root's
 
     def run(self, tests: Sequence[str], mutant: Mutant | None, omitted: Collection[str] = ()) -> PytestRun:
         """Run `tests`, which are paths or node IDs, in their order."""
@@ -96,7 +101,7 @@ class Workspace:
     @contextlib.contextmanager
     def _pytest(self, tests: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
         options = ("-xq", "--tb=line", "-m", "not extended", "-p", plugin.__name__)
-        command = [sys.executable, "-m", "pytest", *options, *tests]
+        command = [sys.executable, "-m", "pytest", *options, f"--slow-files={self._slow_files}", *tests]
         with (
             tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as temporary,
             self._log.open("wb") as log,

@@ -144,7 +144,7 @@ def test_only_a_failure_that_depends_on_the_mutation_is_a_catch(runs, outcome):
 def test_hanging_pytest_is_ended(root, tmp_path_factory, is_cancelled):
     write(root, TEST_FILE, "import time\ntime.sleep(600)")
     cancelled = threading.Event()
-    workspace = Workspace(root, tmp_path_factory.mktemp("copy"), 0.1, cancelled)
+    workspace = Workspace(root, tmp_path_factory.mktemp("copy"), cancelled, timeout_s=0.1, slow_files=1)
     if is_cancelled:
         cancelled.set()
         with pytest.raises(MutationError, match="cancelled"):
