@@ -106,6 +106,39 @@ nav:
       - reference/json-output.md
       - reference/run-directory.md
       - reference/guarantee.md
+  - Scripts in detail:
+      - reference/protection.md
+      - reference/restored-state.md
+      - reference/loaders.md
+      - reference/sandbox.md
+      - reference/file-operations.md
+      - reference/changed-files.md
+      - reference/trackers.md
+      - reference/services.md
+      - reference/vllm.md
+      - reference/launch-commands.md
+  - Recovery in detail:
+      - reference/placement.md
+      - reference/spare-startup.md
+      - reference/backfill.md
+      - reference/mirrors.md
+      - reference/script-restarts.md
+      - reference/nan-retries.md
+  - Checks in detail:
+      - reference/prove.md
+      - reference/drills.md
+      - reference/repeated-steps.md
+      - reference/diagnostics.md
+  - Checkpoints in detail:
+      - reference/saving.md
+      - reference/resuming.md
+      - reference/resume-changes.md
+      - reference/exporting.md
+  - GPUs in detail:
+      - reference/gpu-assignment.md
+      - reference/gpu-costs.md
+      - reference/cuda-graphs.md
+      - reference/nccl.md
   - Design:
       - design/architecture.md
       - design/recovery-protocol.md
