@@ -158,6 +158,7 @@ INTERNALS: dict[str, str] = {
     "torch._C._set_neg": TRANSPARENT,
     "torch._C._autograd._get_sequence_nr": TRANSPARENT,
     "torch._C._distributed_c10d._allow_inflight_collective_as_graph_input": TRANSPARENT,
+    "torch._C._distributed_c10d._get_work_registry_size": TRANSPARENT,
     "torch._C._distributed_c10d._register_work": TRANSPARENT,
     "torch._C._distributed_c10d._create_work_from_future": TRANSPARENT,
     "torch._C._dynamo.eval_frame.set_code_exec_strategy": TRANSPARENT,
@@ -263,6 +264,65 @@ INSTANCE_ATTRIBUTES: dict[str, str] = {
     "DataLoaderIter._worker_result_queue": LOADERS,
     "DataLoaderIter._pin_memory": LOADERS,
     "DataLoaderIter._shutdown": LOADERS,
+}
+
+# Module -> further private names in it, such as those of the frames and attributes that Keepstep recognizes. Most
+# serve one feature or have a fallback, and some of the modules take seconds to import. So no job looks them up. A
+# renaming could be silent, so `tests/unit/model_aware/test_torch_compat.py` checks them for each supported release.
+NAMES_CHECKED_BY_TESTS: dict[str, str] = {
+    "torch": "_GLOBAL_DEVICE_CONTEXT",
+    "torch._C": (
+        "_CudaEventBase _VariableFunctions _cuda_getCurrentStream _cuda_getDeviceCount "
+        "_get_deterministic_algorithms _get_deterministic_algorithms_warn_only _get_fp32_precision_getter "
+        "_set_fp32_precision_setter _len_torch_dispatch_stack _set_default_dtype _set_grad_enabled "
+        "_storage_address"
+    ),
+    "torch._C._VariableFunctions": "_foreach_zero_",
+    "torch._C._functions.AccumulateGrad": "_sequence_nr",
+    "torch._dynamo.eval_frame": "_debug_get_cache_entry_list _orig_mod _stance",
+    "torch._dynamo.pgo": "_CODE_STATE",
+    "torch._inductor.codecache": "_HEADER_DIR _precompile_header",
+    "torch.amp.grad_scaler": "_enabled _step_supports_amp_scaling",
+    "torch.autograd": "_make_grads _profiler_enabled",
+    "torch.autograd.graph": "_register_hook_dict",
+    "torch.autograd.profiler": "_prepare_trace _start_trace",
+    "torch.cuda": "_lazy_seed_tracker _queued_calls _raw_device_uuid_nvml",
+    "torch.jit._recursive": "_get_method _method_names _type",
+    "torch.nn.modules.module": "_parameters",
+    "torch.nn.parallel.distributed": "_set_comm_hook_name",
+    "torch.ops.c10d": "_allgather_base_ _reduce_scatter_base_",
+    "torch.optim.lr_scheduler": (
+        "_get_lr_called_within_step _is_initial _last_lr _opt_called _scale_fn_custom _schedulers _step_count"
+    ),
+    "torch.optim.optimizer": (
+        "_global_optimizer_pre_hooks _warned_capturable_if_run_uncaptured _zero_grad_profile_name"
+    ),
+    "torch.profiler.profiler": "" if BEFORE_2_13 else "_prev_schedule_action",
+    "torch.utils.weak": "_dirty_len _iterating _pending_removals _remove",
+    f"{_DIST}._composable.replicate": "_no_sync",
+    f"{_DIST}.algorithms._checkpoint.checkpoint_wrapper": "_checkpoint_wrapped_module",
+    f"{_DIST}.checkpoint._async_process_executor": "_executor",
+    f"{_DIST}.checkpoint.default_planner": "_enable_plan_caching",
+    f"{_DIST}.checkpoint.filesystem": "_StorageInfo",
+    f"{_DIST}.checkpoint.state_dict": "_init_optim_state",
+    f"{_DIST}.distributed_c10d": "_set_pg_timeout",
+    f"{_DIST}.fsdp._common_utils": "_fsdp_flattened _fsdp_wrapped_module _handle",
+    f"{_DIST}.fsdp._flat_param": (
+        "_contiguities _get_flat_param_offsets _is_padding_mask _local_shard _param_infos _params _shapes "
+        "_shared_param_infos"
+    ),
+    f"{_DIST}.fsdp._init_utils": "_inter_node_pg",
+    f"{_DIST}.optim.apply_optimizer_in_backward": "_in_backward_optimizers",
+    f"{_DIST}.pipelining.schedules": "_internal_losses _stage _stages",
+    f"{_DIST}.tensor.parallel.ddp": "_st_info",
+    f"{_DIST}.utils": "_sync_params_and_buffers",
+    f"{_FSDP}._fsdp_param": "_sharded_post_forward_param",
+    f"{_FSDP}._fsdp_state": "_state_ctx _fsdp_param_group" + ("" if BEFORE_2_13 else " _fsdp_param_groups"),
+    f"{_LOADER}.dataloader": (
+        "_dataset _dataset_kind _in_order _num_yielded _persistent_workers _pin_memory_thread "
+        "_pin_memory_thread_done_event _sampler_iter"
+    ),
+    f"{_LOADER}.sampler": "_num_samples",
 }
 
 

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 from keepstep.worker.process import torch_internals
 from tests.support.work import lines_run
@@ -32,26 +33,31 @@ NOT_FROM_TORCH = {
 NOT_FROM_TORCH |= {"_resource_sharer", "_address", "_listener", "_serve", "_thread"}
 # Attributes that PyTorch sets only on some objects, so their absence proves nothing.
 OPTIONAL_ATTRIBUTES = {
-    "_comm_ptr",
-    "_add_ephemeral_timeout",
-    "_schedulers",  # of a scheduler that consists of others
-    *(
-        "_dispatch_keys",
-        "_storage_address",
-    ),  # without them, the self-test of `TensorGuard` selects the getters
-    "_FR_SELF_RECORDING_BACKENDS",
-    *("_CudaEventBase", "_cuda_getCurrentStream"),  # their public wrappers stand in for them
-    *(
-        "_C",
-        "_cuda_hasPrimaryContext",
-        "_ensure_backend_registered",
-        "_plugins",
-    ),  # listed in CUDA builds only
-    "_in_backward_optimizers",
-    "_pin_memory_thread",
-    "_pin_memory_thread_done_event",
-    "_st_info",
-    *("_stage", "_stages"),  # a pipeline schedule has one of the two; see parallel/test_pipelines.py
+    *("_comm_ptr", "_add_ephemeral_timeout", "_FR_SELF_RECORDING_BACKENDS"),
+    # Listed in CUDA builds only.
+    *("_cuda_hasPrimaryContext", "_cuda_synchronize", "_ensure_backend_registered", "_plugins"),
+}
+# PyTorch has these words too, but Keepstep means Python's names, its own, or parts of names.
+HOMONYMS = """
+    _T _cache _collections _collections_abc _condition _data _epoch _exception _fields_ _flag _foreach_
+    _get_ _get_value _hooks _ident _local _lock _lru_cache_wrapper _make _name _ns _popen _pos
+    _preferred_backend _result _set_sdp_use_ _state _target _tee _val _value_ _wrapper
+"""
+TORCH = Path(torch.__file__).parent
+CHECKED_BY_TESTS = [
+    f"{module}.{name}"
+    for module, names in torch_internals.NAMES_CHECKED_BY_TESTS.items()
+    for name in names.split()
+]
+LISTED = {
+    part
+    for name in (
+        *torch_internals.INTERNALS,
+        *torch_internals.INSTANCE_ATTRIBUTES,
+        *torch_internals._PREDECESSORS.values(),
+        *CHECKED_BY_TESTS,
+    )
+    for part in name.split(".")
 }
 
 
@@ -114,11 +120,6 @@ def foreign_private_names(module: ast.Module) -> set[str]:
 
 @pytest.mark.slow
 def test_every_used_private_torch_name_is_listed() -> None:
-    known = {
-        part
-        for name in (torch_internals.INTERNALS | torch_internals.INSTANCE_ATTRIBUTES)
-        for part in name.split(".")
-    }
     used = {
         str(path.relative_to(PACKAGE)): foreign_private_names(ast.parse(path.read_text()))
         - NOT_FROM_TORCH
@@ -129,10 +130,58 @@ def test_every_used_private_torch_name_is_listed() -> None:
     }
     assert "_get_backend" in used["model_aware/collectives/ddp.py"]
     assert "_send_idx" in used["model_aware/loaders/map_style.py"]
-    unlisted = {name: sorted(found - known) for name, found in used.items() if found - known}
+    unlisted = {name: sorted(found - LISTED) for name, found in used.items() if found - LISTED}
     assert not unlisted, (
         f"add them to torch_internals.INTERNALS, or to INSTANCE_ATTRIBUTES with a smoke test: {unlisted}"
     )
+
+
+def is_in_torch(name: str) -> bool:
+    """Return whether a dotted name leads to a module whose source has the remaining parts, or to a native object.
+
+    The source also shows the attributes of instances, and the stubs show the functions of CUDA builds.
+    """
+    path = TORCH
+    parts = name.split(".")[1:]
+    while parts and (path / parts[0]).is_dir():
+        path /= parts.pop(0)
+    if files := parts and list(path.glob(f"{parts[0]}.py*")):
+        del parts[0]
+    text = "".join(file.read_text() for file in files or path.glob("__init__.py*"))
+    return set(parts) <= set(re.findall(r"\w+", text)) or not torch_internals._why_lookup_fails(name)
+
+
+@pytest.mark.slow
+def test_pytorch_has_the_names_that_no_job_looks_up() -> None:
+    assert not is_in_torch("torch.distributed.utils._sync_params_and")
+    assert [name for name in CHECKED_BY_TESTS if not is_in_torch(name)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch_internals.release() != torch_internals.SUPPORTED, reason="has other homonyms")
+def test_private_torch_names_in_strings_and_in_transparent_mode_are_listed() -> None:
+    """This code uses hundreds of other private names, so only those count that PyTorch has."""
+    in_torch = set(dir(torch._C))
+    for path in (*TORCH.rglob("*.py"), *TORCH.rglob("*.pyi")):
+        if not path.is_relative_to(TORCH / "testing"):
+            in_torch.update(re.findall(r"_(?<!\w_)[a-zA-Z]\w*", path.read_text()))
+    used = {}
+    for path in (*SOURCES, *PACKAGE.glob("transparent/**/*.py"), *PACKAGE.glob("checkpoint/**/*.py")):
+        # An integration declares its own targets.
+        if "integrations" in path.parts or path.stem in ("torch_compat", "torch_internals", "legacy_fsdp"):
+            continue
+        source = path.read_text()
+        # A dotted name says where it is, so it needs no entry.
+        for name in re.findall(r'"(torch[\w.]*\._[\w.]*\w)\.?"', source):
+            assert is_in_torch(name), f"{path.name} names {name}, which PyTorch lacks"
+        module = ast.parse(source)
+        strings = set(re.findall(r'"(_[a-zA-Z]\w*)"', source)) - defined_in(module)
+        attributes = foreign_private_names(module) - set(re.findall(r"self\.(_\w+)", source))
+        used |= dict.fromkeys((strings | attributes) & in_torch, path.name)
+    assert {"_init_optim_state", "_get_work_registry_size", "_storage_address"} <= used.keys()
+    known = {*LISTED, *NOT_FROM_TORCH, *OPTIONAL_ATTRIBUTES, *HOMONYMS.split()}
+    unlisted = {name: file for name, file in used.items() if name not in known}
+    assert not unlisted, f"add them to torch_internals.NAMES_CHECKED_BY_TESTS, or to HOMONYMS: {unlisted}"
 
 
 @pytest.mark.slow
