@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from keepstep.core.events import ScriptFailed
+from keepstep.core.process_status import RANKS_MISSING
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
 from keepstep.transparent.collectives.connections.alignment import (
     AlignmentCheck,
@@ -144,9 +145,7 @@ class WaitWatcher:
             declare_misaligned(link)
             self._on_misaligned()
             return
-        text = (
-            f"Timed out after {wait.limit_s:g} s in {wait.operation} on {group}: not all ranks have arrived"
-        )
+        text = f"Timed out after {wait.limit_s:g} s in {wait.operation} on {group}: {RANKS_MISSING}"
         if spec.uses_nccl:  # the training thread may be blocked on the GPU
             failure = ScriptFailed(
                 worker=session.worker, summary=text, traceback="", step=session.segment.step

@@ -16,10 +16,8 @@ from keepstep.transparent.loaders.checksums import memory_checksum, memory_of
 from keepstep.transparent.loaders.inventory import Inventory
 
 COPY_ITEMS = 4_000_000
-NEAR_CELLS, FAR_CELLS_PER_CAPTURE = (
-    1000,
-    200,
-)  # the former are checked at every capture, the others in rotation
+NEAR_CELLS = 1000  # checked at every capture
+FAR_CELLS_PER_CAPTURE = 200  # the others are checked in rotation
 
 # The cells that have changed with their earlier contents, the shared tensors, and why the first is incomplete.
 Rewind = tuple[tuple[tuple[Any, str, cells.Contents], ...], tuple[Any, ...], str]

@@ -96,11 +96,6 @@ class TensorGuard:
             return self._metadata.holds(alive)
 
 
-def reads_memory() -> bool:
-    """Return whether the self-test has passed. Otherwise guards call the getters, which is slower."""
-    return _field_offsets() is not None
-
-
 class _FieldOffsets(NamedTuple):
     """The bytes to compare of each object. They exclude its reference counts."""
 

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.core.process_status import RANKS_MISSING
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.connections.link import GenerationGroups
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup
@@ -288,7 +289,7 @@ class SaveQueue:
                 since_s = now_s
             if now_s - since_s > limit_s:
                 self._error = RuntimeError(
-                    f"Timed out after {limit_s:g} s in dcp.async_save(): not all ranks have arrived"
+                    f"Timed out after {limit_s:g} s in dcp.async_save(): {RANKS_MISSING}"
                 )
             time.sleep(min(POLL_S, _MIN_POLL_S + (now_s - began_s) / 10))
         raise self._error

@@ -110,10 +110,9 @@ class AlignmentCheck:
                 name = f"{key}/{transport}"
                 if name in of_tasks:
                     continue
-                own, seen = (
-                    [barriers, -issued.get(name, 0)],
-                    b"",
-                )  # the latest barrier and the lowest count win
+                # The latest barrier and the lowest count win.
+                own = [barriers, -issued.get(name, 0)]
+                seen = b""
                 while not seen or json.loads(seen) < own:
                     seen = link.store.compare_set(f"waiting/{channels.digest(name)}", seen, json.dumps(own))
 

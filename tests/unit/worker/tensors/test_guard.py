@@ -120,7 +120,7 @@ def either_path(request, monkeypatch):
         too_short = offsets._replace(tensor_impl=offsets.tensor_impl[:-8])
         monkeypatch.setattr(guard, "_find_offsets", lambda: too_short)
     guard._field_offsets.cache_clear()
-    assert guard.reads_memory() == (request.param == "memory")
+    assert (guard._field_offsets() is not None) == (request.param == "memory")
     yield
     guard._field_offsets.cache_clear()
 
