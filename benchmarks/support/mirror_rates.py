@@ -23,7 +23,7 @@ from benchmarks.workloads.mirror_agent import NODE, TOKEN
 from keepstep.core.types import Attempt, Lineage
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.wire.transport.dial import SocketCallback, dial
-from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.mirror import ShardMirror
 from keepstep.worker.mirror.shard.codec import CODEC
 from keepstep.worker.mirror.shard.shard import Shard
@@ -102,7 +102,7 @@ def timed(work: Callable[[], None]) -> tuple[float, float]:
 def rates(shard: Shard, *, local: bool) -> dict[str, float]:
     """Send all bases of the shard in each round, as a step with full copies does."""
     contents = shard.contents()
-    layout = ShardLayout(shard, contents)
+    layout = MirrorLayout(shard, contents)
     groups = [list(layout.base_parts(group, contents)) for group in range(len(layout.groups))]
     tensors = [part.values for parts in groups for part in parts]
     size_bytes = sum(tensor.nbytes for tensor in tensors)

@@ -180,7 +180,7 @@ class Training:
 
 
 class GraphedTraining(Training):
-    """Replays forward and backward from a CUDA graph, which Keepstep steers as it does torchtitan's."""
+    """Replays forward and backward from a CUDA graph, which Keepstep controls as it does torchtitan's."""
 
     graph = GRAPH_WRAPPERS.graph
     output = GRAPH_WRAPPERS.attribute()

@@ -11,7 +11,7 @@ import torch.distributed.distributed_c10d as c10d
 from torch.optim.optimizer import Optimizer
 
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.collectives.interrupt import EarlyExit
+from keepstep.model_aware.collectives.interrupt import StepInterrupter
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.state.registry import Protected
@@ -71,7 +71,7 @@ class ModelAwareSession(Session):
         super().__init__(identity)
         self.protected = Protected(self.inexact)
         self.groups.on_setup_failure = self.await_restart
-        self.groups.on_aborted = EarlyExit(self.groups).set_aborted
+        self.groups.on_aborted = StepInterrupter(self.groups).set_aborted
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
 

@@ -52,7 +52,7 @@ def state_path(owner: str, parameter: str, key: str, parameter_paths: Sequence[K
     return owner.removesuffix(".optim"), "state", name, str(key)
 
 
-class StateCapture:
+class CheckpointCapture:
     """Reads this worker's state. Create it before the first forward pass, which may hide parameters."""
 
     def __init__(self, session: ModelAwareSession, recorder: StateRecorder) -> None:

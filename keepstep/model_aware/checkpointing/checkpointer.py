@@ -14,7 +14,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.text import counted
 from keepstep.errors import UsageError, WireError
-from keepstep.model_aware.checkpointing.capture import StateCapture
+from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resizing import ResizedPart
 from keepstep.model_aware.checkpointing.resume import load_part
@@ -56,7 +56,7 @@ class Checkpointer:
         self._cursor = cursor
         self._writer = PartWriter(session, Phase.ASIDE)
         if self._control.enabled:
-            self._capture = StateCapture(session, recorder)
+            self._capture = CheckpointCapture(session, recorder)
             self._first_step = steps_needed()  # before it, DDP has not chosen its buckets
             self._control.emergency_saver = ModelAwareEmergencySaver(
                 session, self._capture, replicas, mirror, step_start, self._first_step

@@ -13,7 +13,7 @@ from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
-from keepstep.model_aware.checkpointing.capture import StateCapture
+from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.mirrored_part import ScratchRank, mirrored_values
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState
 from keepstep.model_aware.checkpointing.state_layout import StateLayout
@@ -39,7 +39,7 @@ class ModelAwareEmergencySaver:
     def __init__(
         self,
         session: ModelAwareSession,
-        capture: StateCapture,
+        capture: CheckpointCapture,
         replicas: ReplicaChecker,
         mirror: ModelAwareMirror,
         step_start: Callable[[], tuple[dict[str, Any] | None, int]],

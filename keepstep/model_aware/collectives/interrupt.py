@@ -93,7 +93,7 @@ def install_backward_hooks(
         parameter.register_post_accumulate_grad_hook(arrived)
 
 
-class EarlyExit:
+class StepInterrupter:
     """Interrupts an aborted step at the next module call."""
 
     def __init__(self, groups: StepStatus) -> None:

@@ -35,7 +35,7 @@ REPLAY_COST = (
 Attribute = tuple[int, str]  # index of the component, attribute name
 
 
-class DataSource:
+class IterableSource:
     """An iterable together with the state that determines what it yields.
 
     Attributes:

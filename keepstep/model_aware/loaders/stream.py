@@ -25,7 +25,7 @@ from keepstep.model_aware.loaders.samplers import (
     sampler_chain,
     unsharded_warning,
 )
-from keepstep.model_aware.loaders.source import DataSource
+from keepstep.model_aware.loaders.source import IterableSource
 
 SNAPSHOT_INTERVAL = 8  # batches; a restore verifies between one and two intervals
 
@@ -56,7 +56,7 @@ class StreamCursor(DataCursor):
         self.loader = loader
         self.epochs = epochs
         self.epoch = self.batch = self._served = 0
-        self.source = DataSource(loader, log)
+        self.source = IterableSource(loader, log)
         self.generators = self.source.generators
         # A wrapped Accelerate loader sets end_of_dataloader as a side effect of fetching.
         self.replayable = not any(map(is_prepared, self.source.components))

@@ -27,7 +27,7 @@ LOADER_GENERATOR_FIX = "In the data pipeline, draw from the global torch, random
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class SuspectedValue:
     """A value that appears to be unregistered state. `location` is the loop's file and line."""
 
     name: str
@@ -107,7 +107,7 @@ class Detector:
                     tensors += [*one.parameters(), *one.buffers()]
         return objects.owned_ids(roots) | set(map(objects.storage_address, tensors))
 
-    def check(self, frame: FrameType | None) -> list[Suspect]:
+    def check(self, frame: FrameType | None) -> list[SuspectedValue]:
         """Take a snapshot between two iterations, and return the suspects not reported before."""
         while frame and frame.f_code is not self._code:
             frame = frame.f_back
@@ -138,7 +138,7 @@ class Detector:
                     arrays.add(path)
                 if fingerprint[0] == "module":
                     covered.update(map(id, value.modules()))
-        found: dict[str, Suspect] = {}
+        found: dict[str, SuspectedValue] = {}
         for path, fingerprint in current.items():
             changed = path in self._previous and objects.differs(self._previous[path], fingerprint)
             suspect = self._classify(path, fingerprint[0], is_array=path in arrays) if changed else None
@@ -149,11 +149,11 @@ class Detector:
             ):
                 found[suspect.name] = suspect
         for name in set(self._unrestored_generators()) - self._reported:
-            found[name] = Suspect(name, self._location, LOADER_GENERATOR_FIX, affects_training=True)
+            found[name] = SuspectedValue(name, self._location, LOADER_GENERATOR_FIX, affects_training=True)
         if self._pipeline is not None:
             for name, fix, affects in self._pipeline.check(protected, self._walker.saved):
                 if name not in self._reported and (affects or name not in found):
-                    found[name] = Suspect(name, self._location, fix, affects)
+                    found[name] = SuspectedValue(name, self._location, fix, affects)
         self._previous = current
         self._snapshots += 1
         self._reported.update(found)
@@ -182,13 +182,13 @@ class Detector:
             if name in before and before[name][0] is one and before[name][1] != fingerprint
         ]
 
-    def _classify(self, path: Path, kind: str, *, is_array: bool) -> Suspect | None:
+    def _classify(self, path: Path, kind: str, *, is_array: bool) -> SuspectedValue | None:
         flow, keys = self._flow, path.keys
         lineage = keys.union(*path.owners)
         if kind in ("generator", "sequence", "iterator"):
             if (kind == "iterator" and not keys & flow.live) or (kind == "sequence" and keys & flow.reset):
                 return None
-            return Suspect(path.text, self._location, _fix(path.text, kind), affects_training=True)
+            return SuspectedValue(path.text, self._location, _fix(path.text, kind), affects_training=True)
         if self._snapshots == 1 and (path.owners or not flow.varies(path.text)):
             return None  # lazy initialization, which a replacement repeats
         is_item = path.text.endswith("]")
@@ -204,7 +204,9 @@ class Detector:
         ):
             return None
         name = re.sub(r"(\[[^\]]*\])+$", "", path.text)
-        return Suspect(name, self._location, _fix(name, "zipped" if name in flow.zipped else kind), affects)
+        return SuspectedValue(
+            name, self._location, _fix(name, "zipped" if name in flow.zipped else kind), affects
+        )
 
 
 def _fix(name: str, kind: str) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.model_aware.loaders.generators import PipelineGenerators
-from keepstep.model_aware.unregistered.detector import Detector, Suspect
+from keepstep.model_aware.unregistered.detector import Detector, SuspectedValue
 from keepstep.worker.process.output import log_thread
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def watch_unregistered(steps: Iterator[Step], session: ModelAwareSession, loader
         yield step
 
 
-def _report(session: ModelAwareSession, suspects: list[Suspect]) -> None:
+def _report(session: ModelAwareSession, suspects: list[SuspectedValue]) -> None:
     for suspect in sorted(suspects, key=lambda one: not one.affects_training)[:MAX_WARNINGS]:
         effect = "its value will be wrong after a recovery (it appears to be used only for logging)"
         if suspect.affects_training:

@@ -378,7 +378,7 @@ class Issuer:
             channel=channel,
             inner=link.inners[key],
             recorder=link.recorders.get(key),
-            hold_script=functools.partial(self._hold_script, link),
+            block_caller=functools.partial(self._block_caller, link),
         )
 
     def _launch_direct(
@@ -475,7 +475,7 @@ class Issuer:
             is_async = not is_synchronous(raw[-1][1])
             handle = self.unobserved.handle_of(route, work, outputs, observers, is_async=is_async)
         else:
-            handle = DirectWork(work, outputs, (), route.hold_script)
+            handle = DirectWork(work, outputs, (), route.block_caller)
         overhead.count_collective(spent_ns + time.monotonic_ns() - launched_ns)
         return handle
 
@@ -488,7 +488,7 @@ class Issuer:
             target.copy_(output.detach(), non_blocking=is_pinned)
         _record(self.results, key, result)
 
-    def _hold_script(self, link: GenerationGroups, error: RuntimeError) -> NoReturn:
+    def _block_caller(self, link: GenerationGroups, error: RuntimeError) -> NoReturn:
         """Keep the script from the outputs of a failed direct collective. The recovery ends this process."""
         link.fail(str(error))
         while not (self._groups.observing or self.session.released):

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True, eq=False)
-class Takeover:
+class TakeoverRecord:
     """A change of the worker that holds this rank, after `step` committed steps."""
 
     session: Session
@@ -21,16 +21,16 @@ class Takeover:
     is_unrepeatable: bool = False
 
 
-_latest: Takeover | None = None
+_latest: TakeoverRecord | None = None
 
 
 def record(session: Session) -> None:
     """Note that this worker has taken over its rank, or is handing it over. Any thread may call this."""
     global _latest
-    _latest = Takeover(session, session.machine.step_count)
+    _latest = TakeoverRecord(session, session.machine.step_count)
 
 
-def latest() -> Takeover | None:
+def latest() -> TakeoverRecord | None:
     """Return the latest takeover. A server that has one client per rank may have dropped an older connection."""
     return _latest
 

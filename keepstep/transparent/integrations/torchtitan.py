@@ -59,7 +59,7 @@ def _install(release: _Release, module: ModuleType, patches: Patches) -> None:
     patches.assign(base, "_args", wrappers.attribute())
     patches.assign(base, "_output", wrappers.attribute())
 
-    def steered(original: Callable[..., Any]) -> Callable[..., Any]:
+    def through_wrappers(original: Callable[..., Any]) -> Callable[..., Any]:
         def call(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
             if type(wrapper) in classes:
                 return wrappers.call(original, wrapper, *args, **kwargs)
@@ -73,7 +73,7 @@ def _install(release: _Release, module: ModuleType, patches: Patches) -> None:
 
     # `Patches.method` would take a GPU's error for a fault of the adapter, and go on to replay the graph.
     for cls in classes:
-        patches.assign(cls, "__call__", steered(cls.__call__))
+        patches.assign(cls, "__call__", through_wrappers(cls.__call__))
     # Snapshots may hold the manager, since a validation changes it.
     for name in vars(manager).keys() & _MANAGERS_OWN:
         patches.assign(type(manager), name, ProcessLocalAttribute())

@@ -27,7 +27,7 @@ def _install(module: ModuleType, patches: Patches) -> None:
         def applies(self, obj: Any) -> bool:
             return obj in self._pools
 
-        def take_over(self, obj: Any) -> bool:
+        def start_applying(self, obj: Any) -> bool:
             self._pools.add(obj)
             return True
 

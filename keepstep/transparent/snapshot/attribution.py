@@ -45,7 +45,7 @@ class _Author(NamedTuple):
     is_argument: bool = False
 
 
-class Attribution:
+class WalkAttribution:
     """Words the findings of one walk. Use it only while the walk's objects are alive."""
 
     def __init__(self, root: int, node_at: Callable[[int], HeapNode], frames: Sequence[FrameType]) -> None:

@@ -22,7 +22,7 @@ from keepstep.transparent.snapshot.kinds.base import CaptureContext
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.large_data.shared_parts import restore_shared_parts
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.once_pickled import pools_of_ruled_objects, with_pools
+from keepstep.transparent.snapshot.once_pickled import pools_of_objects_with_rules, with_pools
 from keepstep.transparent.snapshot.sharing import share_values
 from keepstep.transparent.snapshot.views.placement import ViewPlacement
 
@@ -37,7 +37,7 @@ class Matching:
     """
 
     def __init__(self, image: Image, own: Image) -> None:
-        self._pools = pools_of_ruled_objects(own, image)
+        self._pools = pools_of_objects_with_rules(own, image)
         self.image = image
         self.own = own = with_pools(own, self._pools)
         self.partners: dict[int, int] = {}

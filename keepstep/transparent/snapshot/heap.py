@@ -20,7 +20,7 @@ from keepstep.transparent.process import clocks, cpython
 from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.process.cpython import EMPTY
 from keepstep.transparent.snapshot.adopted import read_adopted, write_adopted
-from keepstep.transparent.snapshot.attribution import Attribution
+from keepstep.transparent.snapshot.attribution import WalkAttribution
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.images.comparison import ADOPTED, compare, paths, routes
 from keepstep.transparent.snapshot.images.image import (
@@ -302,8 +302,8 @@ class Heap:
                 self._root = id(root)
                 between_phases = None
                 # This comes first, so that nothing is adopted or worked around for the inside of such a loader.
-                may_take_over = with_storages and not self._isolated and walks < _MAX_WALKS
-                if may_take_over and self._threads.take_over_loaders(walker, self._root):
+                may_apply_rules = with_storages and not self._isolated and walks < _MAX_WALKS
+                if may_apply_rules and self._threads.apply_rule_to_loaders(walker, self._root):
                     continue
                 if walks > 1:
                     walker.added.intersection_update(walker.keys())
@@ -329,7 +329,7 @@ class Heap:
         shared_parts = capture.bulk.shared_parts
         capture.bulk.update_shared_parts(walker.keys(), walker.added)
         walker.added.clear()
-        attribution = Attribution(self._root, walker.node, frames)
+        attribution = WalkAttribution(self._root, walker.node, frames)
         self._problems = attribution.problems(walker.problems, _MAX_REPORTED)
         self._update_omissions(attribution)
         self._unchecked_containers = capture.bulk.unchecked()
@@ -354,7 +354,7 @@ class Heap:
         )
         return alive
 
-    def _update_omissions(self, attribution: Attribution) -> None:
+    def _update_omissions(self, attribution: WalkAttribution) -> None:
         """Name one object for each reason. Finding a path takes long, so only when the reasons have changed."""
         omissions = self._walker.omissions | self._walker.capture.memory.omissions
         keys = {reason: key for key, reason in omissions.items()}
@@ -399,7 +399,7 @@ class Heap:
             elif unread := self._stack.unread.intersection(holders) - self._stack.disposable:
                 self._stack.disposable |= unread
                 changed = True
-            elif any(map(_take_over, reversed(cpython.objects_at(array("Q", holders))))):
+            elif any(map(_apply_rule, reversed(cpython.objects_at(array("Q", holders))))):
                 changed = True
             elif held := _held_steps(route, walker):
                 holder, name = held[-1]
@@ -557,9 +557,9 @@ def _pickle_owner(owner: int, part: int) -> bool:
     return fall_back_to_pickling(*cpython.objects_at(array("Q", (owner, part))))
 
 
-def _take_over(holder: object) -> bool:
+def _apply_rule(holder: object) -> bool:
     rule = rule_for(type(holder))
-    return rule is not None and not rule.applies(holder) and rule.take_over(holder)
+    return rule is not None and not rule.applies(holder) and rule.start_applying(holder)
 
 
 def _held_steps(route: list[tuple[int, Any]], walker: HeapWalker) -> list[tuple[int, str]]:

@@ -15,7 +15,7 @@ from keepstep.transparent.snapshot.images.nodes import HeapNode, links
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool
 
 
-def pools_of_ruled_objects(own: Image, image: Image) -> list[ItemPool]:
+def pools_of_objects_with_rules(own: Image, image: Image) -> list[ItemPool]:
     """Pickle the objects of `own` whose types `image` has as digests. They must be alive."""
     if image.header.version == VERSION:
         return []

@@ -46,7 +46,7 @@ class SnapshotRule:
         """Return the type to record for `obj`, which may be a stand-in for an object of another type."""
         return type(obj)
 
-    def take_over(self, obj: Any) -> bool:
+    def start_applying(self, obj: Any) -> bool:
         """Called if `applies` was False and `obj` holds something that cannot be captured.
 
         Return True if the rule applies to `obj` from now on.
@@ -116,14 +116,14 @@ def _remove_rule(cls: type | str) -> None:
     _nearest_rule.cache_clear()
 
 
-def ruled_base(cls: type) -> type | None:
+def base_with_rule(cls: type) -> type | None:
     """Return the nearest base class that has a rule."""
     return next((base for base in cls.__mro__ if base in _rules or type_name(base) in _rules), None)
 
 
 @functools.cache
 def _nearest_rule(cls: type) -> SnapshotRule | None:
-    base = ruled_base(cls)
+    base = base_with_rule(cls)
     return None if base is None else _rules.get(base) or _rules[type_name(base)]
 
 

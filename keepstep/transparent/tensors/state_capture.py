@@ -15,13 +15,13 @@ from keepstep.transparent.tensors import findings
 from keepstep.transparent.tensors.heap_storages import HeapStorages
 from keepstep.transparent.tensors.optim import optimizers, scratch_buffers, traits
 from keepstep.transparent.tensors.serving import interception
-from keepstep.transparent.tensors.state_part import StateContext, StatePart
+from keepstep.transparent.tensors.state_part import StateContext, TensorStatePart
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.storages import embedding_tables, pages
 from keepstep.worker.session.recovery.recovery_steps import report_inexact
 
 
-class StateCapture(StatePart):
+class StateCapture(TensorStatePart):
     """Call `before_capture` and `after_capture` around each `Heap.capture`, on the training thread."""
 
     def __init__(self, context: StateContext, restore: StateRestore, storages: HeapStorages) -> None:

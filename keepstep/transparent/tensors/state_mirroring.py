@@ -7,10 +7,10 @@ from torch.optim import Optimizer
 
 from keepstep import gpu_waits
 from keepstep.transparent.tensors.division import mirrored_optimizers
-from keepstep.transparent.tensors.state_part import StatePart
+from keepstep.transparent.tensors.state_part import TensorStatePart
 
 
-class StateMirroring(StatePart):
+class StateMirroring(TensorStatePart):
     """Divides the tensors between the snapshot and the mirror.
 
     Methods run on the training thread, or while it waits, unless noted.

@@ -1,4 +1,4 @@
-"""`StatePart`: the base of the parts of `TensorState`, with the objects that they share."""
+"""`TensorStatePart`: the base of the parts of `TensorState`, with the objects that they share."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class StateContext(NamedTuple):
     capturer: Capturer
 
 
-class StatePart:
+class TensorStatePart:
     def __init__(self, context: StateContext) -> None:
         self._session = context.session
         self._served = context.served

@@ -17,7 +17,7 @@ from keepstep.transparent.tensors.restoring.download import Connection, PieceSou
 from keepstep.transparent.tensors.restoring.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restoring.restore import Copied, TensorRestore, advance_generators
 from keepstep.transparent.tensors.serving.source import MAX_SOURCES, preferred_sources, state_key
-from keepstep.transparent.tensors.state_part import StateContext, StatePart
+from keepstep.transparent.tensors.state_part import StateContext, TensorStatePart
 from keepstep.transparent.tensors.state_serving import StateServing
 from keepstep.transparent.tensors.storages import pages
 from keepstep.transparent.tensors.storages.layout import OptimizerValues
@@ -29,7 +29,7 @@ from keepstep.worker.transfer import TransferCancelledError, TransferError
 _ATTEMPTS = 3  # per source, which makes a new offer whenever its script spoils one
 
 
-class StateRestore(StatePart):
+class StateRestore(TensorStatePart):
     """Fills the restored storages from a replica, a mirror or a stored copy.
 
     Methods run on the training thread, or while it waits, unless noted.

@@ -19,7 +19,7 @@ from keepstep.transparent.tensors.serving.served_state import (
     used_generators,
 )
 from keepstep.transparent.tensors.serving.source import TensorSource
-from keepstep.transparent.tensors.state_part import StateContext, StatePart
+from keepstep.transparent.tensors.state_part import StateContext, TensorStatePart
 from keepstep.transparent.tensors.storages import memory
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.worker.process.cuda_graphs import is_capturing
@@ -28,7 +28,7 @@ from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
 
-class StateServing(StatePart):
+class StateServing(TensorStatePart):
     """Retains the tensors around each update, and offers them.
 
     Methods run on the training thread, or while it waits, unless noted.

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.fingerprints import Checksums
-from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.scaling import find_factor, scaled
 from keepstep.worker.mirror.shard.shard import Shard, plain
 from keepstep.worker.mirror.transport.entries import TensorPart, placed
@@ -47,7 +47,7 @@ class GradientLog:
     """
 
     def __init__(
-        self, layout: ShardLayout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]
+        self, layout: MirrorLayout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]
     ) -> None:
         self._layout = layout
         self._uplink = uplink

@@ -27,7 +27,7 @@ class ElementRange:
     stop: int
 
 
-class ShardLayout:
+class MirrorLayout:
     """The groups of a shard. Trained parameters come first, in order, so backward completes groups one by one.
 
     A tensor is split only if its optimizers update each element independently.

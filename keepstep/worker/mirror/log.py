@@ -10,7 +10,7 @@ from torch import Tensor
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.attachments import send_attachments
 from keepstep.worker.mirror.gradients import GradientLog
-from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, encode_index
 from keepstep.worker.mirror.survey import ShardSurvey
 from keepstep.worker.mirror.transport.uplink import Uplink
@@ -42,7 +42,7 @@ class RebuildPlanLog:
     def withdraw(self, matches: Callable[[Lineage], bool]) -> None:
         self.offered = [one for one in self.offered if not matches(one.lineage)]
 
-    def send_bases(self, layout: ShardLayout, survey: ShardSurvey, groups: Iterable[int]) -> None:
+    def send_bases(self, layout: MirrorLayout, survey: ShardSurvey, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
         keys = {group: self._uplink.put_parts(survey.base_parts(layout, group)) for group in sorted(groups)}

@@ -18,7 +18,7 @@ from keepstep.worker.mirror import fingerprints, sizing
 from keepstep.worker.mirror.attachments import AttachmentCost
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.host_copies import AfterCopies
-from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.layout import MirrorLayout
 from keepstep.worker.mirror.log import RebuildPlanLog
 from keepstep.worker.mirror.observer import ReplayObserver, StepCheck, gradients_of
 from keepstep.worker.mirror.rebuild import Rebuilt
@@ -112,7 +112,7 @@ class ShardMirror:
         self._extra = b""
         self._promised = False  # whether a replacement may rely on the logged update
         self._rebuilt: Rebuilt | None = None
-        self._layout: ShardLayout | None = None
+        self._layout: MirrorLayout | None = None
         self._gradients: GradientLog | None = None
         self._log: RebuildPlanLog | None = None
         self._retired: list[GradientLog] = []
@@ -536,12 +536,12 @@ class ShardMirror:
 
     # ---- set-up and reports ---------------------------------------------------------------------
 
-    def _prepare(self, shard: Shard, survey: ShardSurvey, *, at_barrier: bool) -> ShardLayout:
+    def _prepare(self, shard: Shard, survey: ShardSurvey, *, at_barrier: bool) -> MirrorLayout:
         """Follow changes of the shard's tensors and of the assignment."""
         if self._layout is None or self._layout.signature != survey.signature:
             if self._gradients is not None:
                 self._gradients.close()
-            self._layout, self._resent, self._deferred = ShardLayout(shard, survey.contents), set(), set()
+            self._layout, self._resent, self._deferred = MirrorLayout(shard, survey.contents), set(), set()
             self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
             self._update_estimate(shard, survey)
         assert self._lineage is not None

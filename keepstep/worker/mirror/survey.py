@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from keepstep.worker.mirror.fingerprints import Fingerprinter
-from keepstep.worker.mirror.layout import ShardLayout, signature_of
+from keepstep.worker.mirror.layout import MirrorLayout, signature_of
 from keepstep.worker.mirror.shard.shard import Codec, Shard, is_simple, simple_attributes
 from keepstep.worker.mirror.shard.structure import Describer, PendingDescription
 from keepstep.worker.mirror.transport.entries import TensorPart
@@ -46,7 +46,7 @@ class ShardSurvey:
             self._describer = Describer(shard, self.contents)
         return self._describer.take()
 
-    def base_parts(self, layout: ShardLayout, group: int) -> list[TensorPart]:
+    def base_parts(self, layout: MirrorLayout, group: int) -> list[TensorPart]:
         """Return a group's share of parameters and optimizer state."""
         if (parts := self._base_parts.get((layout.digest, group))) is None:
             parts = list(layout.base_parts(group, self.contents))

@@ -17,7 +17,7 @@ from keepstep.monitor.network.probing.receiver import ProbeReceiver
 from keepstep.monitor.network.probing.sender import Sender
 from keepstep.monitor.network.probing.sockets import count_drops
 from keepstep.monitor.network.probing.steps import StepDetector
-from keepstep.monitor.network.probing.timestamps import Clock, Timestamps, is_transmit_timestamp
+from keepstep.monitor.network.probing.timestamps import Clock, PacketTimestamps, is_transmit_timestamp
 from keepstep.monitor.network.probing.windows import Windows
 
 # Limits on the messages read in one call, which bound the CPU time that a flood can take.
@@ -52,7 +52,7 @@ class Prober:
         )
         self._sockets, self._share = sockets, share
         self._flows = {udp.fileno(): flow for flow, udp in enumerate(sockets)}
-        self._timestamps = Timestamps(clock, open_hardware_clock(address, share))
+        self._timestamps = PacketTimestamps(clock, open_hardware_clock(address, share))
         self._poller = select.epoll()
         for udp in sockets:
             self._timestamps.enable(udp)

@@ -33,7 +33,7 @@ def is_transmit_timestamp(ancillary: Ancillary) -> bool:
     return False
 
 
-class Timestamps:
+class PacketTimestamps:
     """Gives all timestamps on the system clock, after passing them through `clock`."""
 
     def __init__(self, clock: Clock | None = None, hardware: HardwareClock | None = None) -> None:

@@ -98,7 +98,7 @@ class DirectRoute:
     """What a direct launch on one channel needs.
 
     Attributes:
-        hold_script: Gets a failure of the generation. It only returns by raising.
+        block_caller: Gets a failure of the generation. It only returns by raising.
     """
 
     link: GenerationGroups
@@ -106,13 +106,13 @@ class DirectRoute:
     channel: str
     inner: NcclGroup
     recorder: GroupRecorder | None
-    hold_script: Callable[[RuntimeError], NoReturn]
+    block_caller: Callable[[RuntimeError], NoReturn]
 
     def on_launch_error(self, error: RuntimeError) -> NoReturn:
         """Raise an error that the script's arguments have caused, and hold the script after any other."""
         if not self.link.is_broken and self.inner.has_rejected(error):
             raise error
-        self.hold_script(error)
+        self.block_caller(error)
 
 
 @dataclass(slots=True)

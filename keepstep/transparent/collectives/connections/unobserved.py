@@ -43,7 +43,7 @@ class UnobservedResults:
         channel = route.channel
         number = next(self._numbers)
         follows_others = is_async and channel in self.handles and not channels.is_message_channel(channel)
-        handle = DirectWork(work, outputs, observers, route.hold_script)
+        handle = DirectWork(work, outputs, observers, route.block_caller)
         if observers:
             self.handles.setdefault(channel, {})[number] = handle
             observers.append(functools.partial(self._forget, channel, number))

@@ -18,7 +18,7 @@ from keepstep.patching.patches import Patches
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.rules import LoaderRule
 from keepstep.transparent.snapshot.modules import load, type_name
-from keepstep.transparent.snapshot.rules import UncopyableError, register_rule, ruled_base
+from keepstep.transparent.snapshot.rules import UncopyableError, base_with_rule, register_rule
 
 _CALL = "_keepstep_call"  # a reader's attribute: its source, the source's position, and the other arguments
 _STREAM_READER = "pyarrow.ipc.RecordBatchStreamReader"
@@ -147,7 +147,7 @@ class _Readers(LoaderRule):
                 _require_file(os.path.expanduser(source))
         elif getattr(source, "closed", False):
             raise UncopyableError("the file of this Arrow reader is closed", "Delete the variable.")
-        name = type_name(ruled_base(type(obj)) or object)
+        name = type_name(base_with_rule(type(obj)) or object)
         batches = obj.stats.num_record_batches if name == _STREAM_READER else 0
         return call, batches, name == _PARQUET_FILE and obj.closed
 
@@ -156,7 +156,7 @@ class _Readers(LoaderRule):
 
     def restore(self, obj: Any, state: Any) -> None:
         (source, start, args, kwargs), batches, is_closed = state
-        base: Any = ruled_base(type(obj))
+        base: Any = base_with_rule(type(obj))
         if start is not None:
             source.seek(start)
         base.__init__(obj, source, *args, **kwargs)

@@ -24,7 +24,7 @@ class WeightConnection:
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     was_silenced: bool
-    takeover: takeovers.Takeover | None = field(default_factory=takeovers.latest)
+    takeover: takeovers.TakeoverRecord | None = field(default_factory=takeovers.latest)
 
     @property
     def is_stale(self) -> bool:

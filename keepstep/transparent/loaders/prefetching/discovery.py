@@ -64,7 +64,7 @@ _THREAD_CLASS = re.compile("Thread|Prefetch|Background")
 
 _prefetchers: dict[int, Prefetcher] = {}  # by the loader's address
 _search_patches = Patches()
-_ruled_classes: set[str] = set()
+_classes_with_rule: set[str] = set()
 _copied_classes: set[str] = set()  # the snapshot that a warm-up heads for holds their insides
 _captured_sites: set[int | None] = set()
 _being_built: set[int] = set()  # the addresses of the objects of the running restore
@@ -188,9 +188,9 @@ def _owner_of_thread() -> Prefetcher | None:
     )
 
 
-def _is_ruled(prefetcher: Prefetcher) -> bool:
-    is_followed = prefetcher.has_had_threads and not prefetcher.is_blind
-    return is_followed and type_name(type(prefetcher.loader())) in _ruled_classes
+def _has_rule(prefetcher: Prefetcher) -> bool:
+    is_followed = prefetcher.has_had_threads and not prefetcher.has_unseen_batches
+    return is_followed and type_name(type(prefetcher.loader())) in _classes_with_rule
 
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread, /) -> None:
@@ -223,9 +223,9 @@ def _find_on_stack() -> Prefetcher | None:
         prefetcher.log.clear()
     prefetcher.is_starting = True
     if code.co_flags & inspect.CO_GENERATOR:
-        prefetcher.is_blind = True
+        prefetcher.has_unseen_batches = True
     elif code.co_name == "__iter__" and not is_iterator(loader):
-        prefetcher.is_blind = True
+        prefetcher.has_unseen_batches = True
         if (iterator := next((obj for obj, _ in calls if is_iterator(obj)), None)) is not None:
             _patch(type(iterator))
             prefetcher.set_iterator(iterator)
@@ -343,7 +343,7 @@ def _observe(obj: Any, name: str, call: functools.partial[Any]) -> Any:
         if any(name == methods.load for methods in METHODS):
             prefetcher.log.clear()
             given = [*call.args, *call.keywords.values()]
-            if is_loader and len(given) == 1 and _is_ruled(prefetcher):
+            if is_loader and len(given) == 1 and _has_rule(prefetcher):
                 prefetcher.log.save(given.pop, is_given=True)
         return call()
 
@@ -355,7 +355,7 @@ def _redirected(obj: object, name: str, call: functools.partial[Any]) -> functoo
 
 
 def _take_batch(prefetcher: Prefetcher, call: Callable[[], object]) -> object:
-    if _is_ruled(prefetcher):
+    if _has_rule(prefetcher):
         prefetcher.save_if_due()
     prefetcher.is_in_next = True
     try:
@@ -370,7 +370,7 @@ def _take_batch(prefetcher: Prefetcher, call: Callable[[], object]) -> object:
         prefetcher.is_in_next = False
     prefetcher.last_checksum = entry_of(batch)
     prefetcher.log.add(prefetcher.last_checksum)
-    if _is_ruled(prefetcher):
+    if _has_rule(prefetcher):
         scope.on_batch(batch)
     return batch
 
@@ -380,7 +380,7 @@ def _note_iteration(prefetcher: Prefetcher, iterator: Any) -> object:
     is_patchable = type(class_attribute(cls, "__next__")) is FunctionType and cls.__weakrefoffset__
     if not is_patchable or rule_for(cls) not in (None, _RULE):
         if class_attribute(cls, "__len__"):  # which a relay would hide
-            prefetcher.is_blind = True
+            prefetcher.has_unseen_batches = True
             return iterator
         iterator = RelayIterator(iterator)
     _patch(type(iterator))
@@ -414,11 +414,11 @@ class PrefetcherRule(SourceRule):
 
     def applies(self, obj: Any) -> bool:
         own = _prefetcher_of(obj)
-        return any((found is own or id(obj) in found.parts) and _is_ruled(found) for found in _all())
+        return any((found is own or id(obj) in found.parts) and _has_rule(found) for found in _all())
 
-    def take_over(self, obj: Any) -> bool:
+    def start_applying(self, obj: Any) -> bool:
         prefetcher = _prefetcher_of(obj)
-        return prefetcher is not None and _take_over(prefetcher)
+        return prefetcher is not None and _apply_rule(prefetcher)
 
     def capture(self, obj: Any) -> object:
         prefetcher = _prefetcher_of(obj)
@@ -454,21 +454,25 @@ class PrefetcherRule(SourceRule):
 _RULE = PrefetcherRule()
 
 
-def _take_over(prefetcher: Prefetcher) -> bool:
+def _apply_rule(prefetcher: Prefetcher) -> bool:
     loader = prefetcher.loader()
     name = type_name(type(loader))
-    if name in _ruled_classes | _copied_classes or not prefetcher.has_had_threads or prefetcher.is_blind:
+    if (
+        name in _classes_with_rule | _copied_classes
+        or not prefetcher.has_had_threads
+        or prefetcher.has_unseen_batches
+    ):
         return False
     if not _is_loader(loader) or _is_running(loader):
         return False
-    _ruled_classes.add(name)
+    _classes_with_rule.add(name)
     return True
 
 
 class _Loaders(threads.LoaderThreads):
     def prepare(self) -> list[object]:
         objects: list[object] = []
-        for prefetcher in filter(_is_ruled, _all()):
+        for prefetcher in filter(_has_rule, _all()):
             if id(loader := prefetcher.loader()) in _prefetchers:  # or an earlier one has absorbed it
                 _find_parts(prefetcher)
                 _patch_other_methods(type(loader))
@@ -476,25 +480,25 @@ class _Loaders(threads.LoaderThreads):
                 objects += [loader, prefetcher.iterator(), *prefetcher.parts.values()]
         return objects
 
-    def threads(self, *, ruled: bool) -> set[int]:
-        return {ident for found in _all() if _is_ruled(found) == ruled for ident in _idents(found)}
+    def threads(self, *, with_rule: bool) -> set[int]:
+        return {ident for found in _all() if _has_rule(found) == with_rule for ident in _idents(found)}
 
-    def take_over(self, idents: Collection[int]) -> bool:
-        return any(_take_over(found) for found in _all() if not _idents(found).isdisjoint(idents))
+    def apply_rule(self, idents: Collection[int]) -> bool:
+        return any(_apply_rule(found) for found in _all() if not _idents(found).isdisjoint(idents))
 
     def follow(self, image: Image) -> None:
         table = image.table
-        ruled = {
+        with_rule = {
             node.name
             for node in table.values()
             if node.kind == "rule" and any(_ROLE in table[key].children for key in links(node))
         }
-        for name in ruled:
+        for name in with_rule:
             register_rule(name, _RULE)
-        copied = {node.name for node in table.values() if node.kind == "box"} - ruled
+        copied = {node.name for node in table.values() if node.kind == "box"} - with_rule
         _copied_classes.update(copied)
-        _ruled_classes.difference_update(copied)
-        _ruled_classes.update(ruled)
+        _classes_with_rule.difference_update(copied)
+        _classes_with_rule.update(with_rule)
 
     def end_restore(self) -> None:
         _copied_classes.clear()

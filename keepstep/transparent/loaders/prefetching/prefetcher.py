@@ -78,7 +78,7 @@ class Prefetcher:
         counters: The public integers that were last assigned by its `__next__`, except for `threads_attributes`.
         start_site: A hash of the stack that has started its first thread.
         is_starting: The call in which it was found may still be running.
-        is_blind: The script has got an iterator whose batches are not seen.
+        has_unseen_batches: The script has got an iterator whose batches are not seen.
         is_successor: The script has made it in place of an earlier loader.
     """
 
@@ -96,7 +96,7 @@ class Prefetcher:
         self.start_site: int | None = None
         self.has_had_threads = False
         self.is_starting = False
-        self.is_blind = False
+        self.has_unseen_batches = False
         self.is_successor = False
         self.is_in_next = False
         self._restored: dict[str, Any] | None = None  # until the loader has been moved there
@@ -126,7 +126,7 @@ class Prefetcher:
     def set_iterator(self, iterator: object) -> None:
         self.iterator = weakref.ref(iterator)
         substitutes.pop(id(iterator), None)
-        self.is_blind = False
+        self.has_unseen_batches = False
 
     def save_if_due(self) -> None:
         if self._restored is None and self.log.is_save_due():
@@ -185,7 +185,7 @@ class Prefetcher:
     def restore(self, state: dict[str, Any]) -> None:
         self._restored = state
         self.has_had_threads = True
-        self.is_blind = False
+        self.has_unseen_batches = False
 
     def resume(self) -> None:
         """After a restore, move the loader. Raises what its methods raise, unless another attempt succeeds."""

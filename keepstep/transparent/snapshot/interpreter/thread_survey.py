@@ -342,7 +342,7 @@ class ThreadSurvey:
             for obj, key in subject.shared
             if effects.advances(obj) and type(obj) not in (itertools.count, itertools.cycle)
         ]
-        # One that takes requests may be an uploader, whose queue of results or errors does not steer the training.
+        # One that takes requests may be an uploader, whose queue of results or errors does not affect the training.
         takes_requests = bool(subject.drained())
         for obj, key in subject.shared:
             if id(obj) in drained or not (obj is blocked_on or effects.fills(obj)):

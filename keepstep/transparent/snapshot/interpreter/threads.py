@@ -117,7 +117,7 @@ def _frames_up_to(top: FrameType | None) -> list[FrameType]:
 
 def _user_stacks() -> dict[int, list[FrameType]]:
     stacks = _other_stacks()
-    for ident in HelperThreads.loaders.threads(ruled=True):
+    for ident in HelperThreads.loaders.threads(with_rule=True):
         stacks.pop(ident, None)
     return {ident: frames for ident, stack in stacks.items() if (frames := _user_frames(stack))}
 
@@ -148,11 +148,11 @@ class LoaderThreads:
         """Before a walk: return the objects to which that rule applies. It may run their code."""
         return []
 
-    def threads(self, *, ruled: bool) -> set[int]:
+    def threads(self, *, with_rule: bool) -> set[int]:
         """Return the threads of the loaders to which the rule applies, or those of the others."""
         return set()
 
-    def take_over(self, idents: Collection[int]) -> bool:
+    def apply_rule(self, idents: Collection[int]) -> bool:
         """Apply the rule to a loader that has one of these threads. Return whether there was one."""
         return False
 
@@ -203,7 +203,7 @@ class HelperThreads:
             is_feeding = ident not in self._sites and any(frame.f_code is _PUT for frame in stacks[ident])
             if _is_scripts_own(stacks[ident]) and not is_feeding:
                 del stacks[ident]
-        self._survey.loader_threads = self.loaders.threads(ruled=True)
+        self._survey.loader_threads = self.loaders.threads(with_rule=True)
         self._survey.update(walker, root, stacks, self._codes, self._from_setup or ())
         return self._survey.omissions
 
@@ -213,21 +213,21 @@ class HelperThreads:
         self._survey.loader_objects = set(map(id, objects))
         if copied := {id(obj) for obj in objects if walker.kind_at(obj) not in (None, "rule")}:
             walker.invalidate(copied)
-            self._survey.forget(self.loaders.threads(ruled=True))
+            self._survey.forget(self.loaders.threads(with_rule=True))
 
-    def take_over_loaders(self, walker: HeapWalker, root: int) -> bool:
+    def apply_rule_to_loaders(self, walker: HeapWalker, root: int) -> bool:
         """After a walk: return whether a loader whose threads keep it from being copied has got a rule."""
-        if not self.loaders.threads(ruled=False):
+        if not self.loaders.threads(with_rule=False):
             return False
         self.survey(walker, root)
         busy = self._functions.keys() - self._sources.keys()
-        return self.loaders.take_over({*busy, *self._survey.prefetching, *self._survey.changing})
+        return self.loaders.apply_rule({*busy, *self._survey.prefetching, *self._survey.changing})
 
     def await_loaders(self, image: Image) -> None:
         """Before a restore: let the warm-up's loaders fill their queues, since loading a state may stop no thread."""
-        idents = self.loaders.threads(ruled=True)
+        idents = self.loaders.threads(with_rule=True)
         self.loaders.follow(image)
-        idents |= self.loaders.threads(ruled=True)
+        idents |= self.loaders.threads(with_rule=True)
         _poll(lambda: are_waiting(idents), _LEFTOVER_S)
 
     def problems(self, is_established: Callable[[int], bool]) -> list[Problem]:

@@ -52,7 +52,7 @@ KINDS: dict[str, ObjectKind] = {
     "pool": containers.Pooled(),
     "problem": native.Problems(),
     "reduced": native.Reduced(),
-    "rule": native.Ruled(),
+    "rule": native.WithRule(),
     "scope": containers.Scopes(),
     "single": containers.Single(),
     "storage": tensors.Storages(),

@@ -26,7 +26,7 @@ from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
 from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.large_data.blocks import HistoryBlock, decode_block
 from keepstep.transparent.snapshot.large_data.bulk import FULL_CHECKS, LARGE, Column, Tracked
-from keepstep.transparent.snapshot.large_data.histories import History, HistoryState
+from keepstep.transparent.snapshot.large_data.histories import ContainerHistory, HistoryState
 from keepstep.transparent.snapshot.large_data.pools import Content, ItemPool, PickledChunk, loads, page_data
 from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
 
@@ -133,7 +133,7 @@ class Box(ObjectKind):
             if not restore.is_first_fill:
                 state = HistoryState(*node.meta[3])
                 blocks = restore.values(node.children[2 + len(node.meta[1]) :][: state.block_count])
-                restore.bulk.histories.restore(History(obj, layout), state, blocks)
+                restore.bulk.histories.restore(ContainerHistory(obj, layout), state, blocks)
         elif columns:
             restore.bulk.tracked[id(obj)] = Tracked(columns, shape=node.meta[2])
         elif layout.length(obj) >= LARGE:

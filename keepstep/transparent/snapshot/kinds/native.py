@@ -518,7 +518,7 @@ class WeakReferences(ObjectKind):
         return build(set(), None) if target is None else build(target, callback)
 
 
-class Ruled(ObjectKind):
+class WithRule(ObjectKind):
     """An object that has a `SnapshotRule`."""
 
     always_matched = True
@@ -531,7 +531,7 @@ class Ruled(ObjectKind):
         validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
         state = rule.capture(obj)
         if rule.has_memory:
-            capture.memory.ruled.append(obj)
+            capture.memory.with_rule.append(obj)
         native = rule.needs_existing
         omission = rule.omission_reason(obj)
         return Description(

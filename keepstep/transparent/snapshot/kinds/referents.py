@@ -45,7 +45,7 @@ from keepstep.transparent.snapshot.modules import (
     per_class,
     type_name,
 )
-from keepstep.transparent.snapshot.rules import rule_for, ruled_base
+from keepstep.transparent.snapshot.rules import base_with_rule, rule_for
 
 #: In `LEFT_OUT`, this stands for everything that the description does not have.
 REST = "*"
@@ -329,7 +329,7 @@ def _plan(cls: Any, kind: str, rule: object) -> _Plan:
     if kind in ("array", "tensor", "weak") and type_name(cls) != "numpy.memmap":
         owners = []
     elif rule is not None and kind in ("local", "rule"):
-        owners = list((ruled_base(cls) or object).__mro__)
+        owners = list((base_with_rule(cls) or object).__mro__)
     else:
         owners = [base for base in cls.__mro__ if base not in users]
     skipped = left_out.union(*map(_assigned_names, owners))

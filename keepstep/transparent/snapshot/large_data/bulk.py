@@ -19,7 +19,7 @@ from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.large_data.addresses import addresses_among
-from keepstep.transparent.snapshot.large_data.histories import Histories, History
+from keepstep.transparent.snapshot.large_data.histories import ContainerHistory, Histories
 from keepstep.transparent.snapshot.large_data.pools import (
     Content,
     ItemPool,
@@ -132,7 +132,7 @@ class Bulk:
         for key in self.tracked.keys() & keys:
             del self.tracked[key]
 
-    def history_of(self, container: Any, layout: InstanceLayout) -> History | None:
+    def history_of(self, container: Any, layout: InstanceLayout) -> ContainerHistory | None:
         """Return the container as a history that is up to date, or None if it is none."""
         key = id(container)
         if layout.length(container) < LARGE:

@@ -43,7 +43,7 @@ class HistoryState(NamedTuple):
     is_edited: bool
 
 
-class History:
+class ContainerHistory:
     """A container and its blocks.
 
     Attributes:
@@ -146,7 +146,7 @@ class Histories:
     """
 
     def __init__(self, reducer: Reducer | None, walked: Container[int]) -> None:
-        self.tracked: dict[int, History] = {}
+        self.tracked: dict[int, ContainerHistory] = {}
         self.rejected: set[int] = set()
         self._owners: dict[int, tuple[int, int]] = {}  # the container and block of each sealed object
         self._heap = None if reducer is None else Surroundings(reducer, walked, self._owners)
@@ -162,12 +162,12 @@ class Histories:
             history = self.tracked.pop(key)
             self._drop(history, list(history.blocks))
 
-    def follow(self, container: Any, layout: InstanceLayout) -> History | None:
+    def follow(self, container: Any, layout: InstanceLayout) -> ContainerHistory | None:
         """Seal the old entries of a large container. Returns None unless the script has appended to it."""
         key = id(container)
         if self._heap is None or key in self.rejected or layout.base.__name__ not in _ITEM_S:
             return None
-        history = self.tracked.get(key) or History(container, layout)
+        history = self.tracked.get(key) or ContainerHistory(container, layout)
         if key not in self.tracked and not self._has_grown(history):
             return None
         self.tracked[key] = history
@@ -183,7 +183,7 @@ class Histories:
         self.rejected.add(key)
         return None
 
-    def restore(self, history: History, state: HistoryState, blocks: Iterable[HistoryBlock]) -> None:
+    def restore(self, history: ContainerHistory, state: HistoryState, blocks: Iterable[HistoryBlock]) -> None:
         """Track a container that has been filled from `blocks`."""
         self.tracked[id(history.container)] = history
         history.max_block_items = state.max_block_items
@@ -245,7 +245,7 @@ class Histories:
             self._undo(history, starts)
         return bool(places)
 
-    def _has_grown(self, history: History) -> bool:
+    def _has_grown(self, history: ContainerHistory) -> bool:
         """Return whether the container has been appended to since the last call."""
         key, count = id(history.container), history.item_count()
         old_count, old_last = self._ends.get(key, (count, 0))
@@ -255,7 +255,7 @@ class Histories:
         self._ends[key] = count, id(items[-1])
         return count > old_count and id(items[1]) == old_last
 
-    def _seal(self, history: History, heap: Surroundings) -> None:
+    def _seal(self, history: ContainerHistory, heap: Surroundings) -> None:
         if history.blocks and not history.has_gaps and history.has_shifted():
             self._drop_changed(history)  # by another thread, or before a restore
         wanted_items = (history.item_count() // _MIN_BLOCK_ITEMS - 1) * _MIN_BLOCK_ITEMS
@@ -276,23 +276,23 @@ class Histories:
         history.shared = set()
         history.has_gaps = False
 
-    def _drop_changed(self, history: History) -> bool:
+    def _drop_changed(self, history: ContainerHistory) -> bool:
         history.credit_s = 0.0
         if changed := history.changed_blocks():
             history.is_edited = True
             self._undo(history, changed)
         return bool(changed)
 
-    def _undo(self, history: History, starts: list[int]) -> None:
+    def _undo(self, history: ContainerHistory, starts: list[int]) -> None:
         history.debt += sum(len(history.blocks[start].items) for start in starts) / history.sealed_items
         self._drop(history, starts)
 
-    def _add(self, history: History, start: int, block: HistoryBlock) -> None:
+    def _add(self, history: ContainerHistory, start: int, block: HistoryBlock) -> None:
         history.blocks[start] = block
         history.cost_s += _check_cost_s(history, block)
         self._owners.update(dict.fromkeys(map(id, block.parts), (id(history.container), start)))
 
-    def _drop(self, history: History, starts: list[int]) -> None:
+    def _drop(self, history: ContainerHistory, starts: list[int]) -> None:
         history.has_gaps = True
         for block in map(history.blocks.pop, starts):
             history.cost_s -= _check_cost_s(history, block)
@@ -300,6 +300,6 @@ class Histories:
                 del self._owners[key]
 
 
-def _check_cost_s(history: History, block: HistoryBlock) -> float:
+def _check_cost_s(history: ContainerHistory, block: HistoryBlock) -> float:
     guard_s = 0.0 if block.guard is None else block.guard.cost_s
     return guard_s + len(block.items) * _ITEM_S[history.layout.base.__name__]

@@ -78,7 +78,7 @@ class MemorySurvey:
         files: The arrays whose files a restore maps again.
         kept: The large read-only views in whose place a replacement keeps its own, by key.
         pickled: The objects that are captured by pickling.
-        ruled: The objects whose rules restore memory.
+        with_rule: The objects whose rules restore memory.
         viewed: The addresses of the bases of the walked views, and of those in new pools.
         omissions: Why a restore may separate a view from its owner, by the key of the view or of its pool.
     """
@@ -89,7 +89,7 @@ class MemorySurvey:
         self.kept: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self.storages: list[Any] = []
         self.pickled: list[Any] = []
-        self.ruled: list[Any] = []
+        self.with_rule: list[Any] = []
         self.omissions: dict[int, str] = {}
         self.viewed: list[Set[int]] = []
         self.pools = PoolSurvey()
@@ -113,7 +113,7 @@ class MemorySurvey:
         self.files = []
         self.storages = []
         self.pickled = []
-        self.ruled = []
+        self.with_rule = []
 
     def finish(self, heap: WalkedHeap) -> MemoryMap:
         """Return the map of a walk, and set `viewed` and `omissions`."""
@@ -184,7 +184,7 @@ class MemorySurvey:
         ]
         candidates += [
             obj
-            for obj in self.ruled
+            for obj in self.with_rule
             if buffer_type(type(obj)) is BufferType.CTYPES and "_wrapper" not in namespace_of(obj)
         ]
         views = {}
@@ -209,7 +209,7 @@ class MemorySurvey:
             *(heap.keys & pooled.bases for pooled in self.pools.viewers.values())
         )
         owners = walked & self._possible_owners().union(map(id, self.files))
-        owners = owners.union(map(id, self.ruled)) - views.keys()
+        owners = owners.union(map(id, self.with_rule)) - views.keys()
         # A walked array that a pool has too is restored by its node.
         pooled = bases.difference(owners, map(id, self.arrays))
         return _blocks(owners) + self.pools.blocks_of(pooled)

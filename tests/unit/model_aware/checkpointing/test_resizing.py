@@ -17,7 +17,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.types import Lineage
 from keepstep.errors import UsageError
-from keepstep.model_aware.checkpointing.capture import StateCapture
+from keepstep.model_aware.checkpointing.capture import CheckpointCapture
 from keepstep.model_aware.checkpointing.resizing import ResizedPart
 from keepstep.model_aware.checkpointing.resume import load_part
 from keepstep.model_aware.checkpointing.saved_state import RECORD_LOST
@@ -67,7 +67,7 @@ def _destroy_group():
 
 def save(folder, ranks, build, train=lambda session: None, lost=None):
     for session in sessions(folder, ranks, build):
-        capture = StateCapture(session, session.recorder)
+        capture = CheckpointCapture(session, session.recorder)
         train(session)
         session.recorder.write_start(5, "a" * 32, None, 0)
         state = capture.state(None, 0)

@@ -261,6 +261,6 @@ def test_iterator_that_cannot_be_patched_keeps_its_length():
         def __len__(self):
             return 7
 
-    prefetcher = mock.Mock(is_blind=False)
+    prefetcher = mock.Mock(has_unseen_batches=False)
     assert len(discovery._note_iteration(prefetcher, Sized())) == 7
-    assert prefetcher.is_blind
+    assert prefetcher.has_unseen_batches

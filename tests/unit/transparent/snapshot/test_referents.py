@@ -82,7 +82,7 @@ def test_a_restore_knows_what_a_rule_has_left_out():
     )
 
 
-def test_an_uncopyable_attribute_of_a_ruled_object_is_an_omission_and_no_problem(monkeypatch):
+def test_an_uncopyable_attribute_of_an_object_with_a_rule_is_an_omission_and_no_problem(monkeypatch):
     logger = logging.getLogger(__name__)
     monkeypatch.setattr(logger, "digest", digest := hashlib.sha256(), raising=False)
     snapshot = new_heap().capture((), [logger])

@@ -8,7 +8,7 @@ import pytest
 from keepstep.monitor.network.probing import hardware
 from keepstep.monitor.network.probing.hardware import HardwareClock, open_hardware_clock
 from keepstep.monitor.network.probing.steps import StepDetector
-from keepstep.monitor.network.probing.timestamps import MAX_UNSTAMPED, Timestamps, is_transmit_timestamp
+from keepstep.monitor.network.probing.timestamps import MAX_UNSTAMPED, PacketTimestamps, is_transmit_timestamp
 
 SYSTEM_NS, NIC_NS, MS = 1_800_000_000 * 10**9, 37 * 10**9, 10**6
 
@@ -29,7 +29,7 @@ def nic_clock(*samples, reading_ns=400):
 
 
 def test_a_hardware_timestamp_is_interpolated_and_then_mapped():
-    timestamps = Timestamps(lambda ns: ns + 7, nic_clock((0, 0), (40 * MS, 40 * MS + 4000)))
+    timestamps = PacketTimestamps(lambda ns: ns + 7, nic_clock((0, 0), (40 * MS, 40 * MS + 4000)))
     expected_ns = SYSTEM_NS + 10 * MS + 1000 + 7
     assert timestamps.parse(message(nic_ns=NIC_NS + 10 * MS)) == (None, expected_ns)
     assert timestamps.received_ns(message(nic_ns=NIC_NS + 10 * MS)) == expected_ns
@@ -51,11 +51,11 @@ def test_a_hardware_timestamp_is_interpolated_and_then_mapped():
 )
 def test_the_software_timestamp_is_used_when_the_mapping_is_doubtful(clock):
     software_ns = SYSTEM_NS + 10 * MS + 9000
-    assert Timestamps(None, clock).received_ns(message(software_ns, NIC_NS + 10 * MS)) == software_ns
+    assert PacketTimestamps(None, clock).received_ns(message(software_ns, NIC_NS + 10 * MS)) == software_ns
 
 
 def test_user_time_is_used_only_after_many_datagrams_without_a_timestamp():
-    timestamps = Timestamps()
+    timestamps = PacketTimestamps()
     truncated = [(socket.SOL_SOCKET, 37, b"short")]
     assert {timestamps.received_ns(truncated) for _ in range(MAX_UNSTAMPED)} == {None}
     assert timestamps.receives_in_user_time and timestamps.received_ns([]) is not None
