@@ -84,6 +84,7 @@ nav:
       - guides/model-aware/training-script.md
       - guides/model-aware/state.md
       - guides/model-aware/data-loading.md
+      - guides/model-aware/logging-and-saving.md
       - guides/model-aware/resizing.md
       - reference/rejected-patterns.md
       - reference/python-api.md
@@ -139,6 +140,35 @@ nav:
       - reference/gpu-costs.md
       - reference/cuda-graphs.md
       - reference/nccl.md
+  - Operation in detail:
+      - reference/incident-evidence.md
+      - reference/dashboard.md
+      - reference/exceptions.md
+      - reference/storage-outages.md
+      - reference/migration-rules.md
+      - reference/exclusions.md
+      - reference/resize-rules.md
+      - reference/fleet-monitor.md
+  - Deployment in detail:
+      - reference/sizing-formulas.md
+      - reference/host-memory.md
+      - reference/addresses.md
+      - reference/failover.md
+      - reference/listeners.md
+      - reference/webhooks.md
+      - reference/earlier-releases.md
+  - Schedulers in detail:
+      - reference/slurm-submit.md
+      - reference/slurm-srun.md
+      - reference/slurm-variables.md
+      - reference/slurm-preemption.md
+      - reference/kubernetes-jobs.md
+      - reference/pod-templates.md
+  - Model-aware mode in detail:
+      - reference/model-aware-loops.md
+      - reference/registered-state.md
+      - reference/loader-state.md
+      - reference/resized-state.md
   - Design:
       - design/architecture.md
       - design/recovery-protocol.md
