@@ -25,8 +25,9 @@ snapshot_s = [0.0]
 
 def time_snapshots() -> None:
     """Add up what Keepstep spends on capturing and storing snapshots, and on guarding the tensors they name."""
-    commit, tensors = (sys.modules.get(f"keepstep.transparent.{name}") for name in ("commit", "tensors"))
-    if commit is None or tensors is None:
+    snapshots = sys.modules.get("keepstep.transparent.commit.snapshots")
+    tensors = sys.modules.get("keepstep.transparent.tensors")
+    if snapshots is None or tensors is None:
         return
 
     def timed(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -40,8 +41,8 @@ def time_snapshots() -> None:
         return call
 
     for owner, name in (
-        (commit.CommitCoordinator, "_capture"),
-        (commit.CommitCoordinator, "_save"),
+        (snapshots.RankSnapshots, "capture"),
+        (snapshots.RankSnapshots, "store"),
         (tensors.TensorState, "before_update"),
         (tensors.TensorState, "after_update"),
     ):

@@ -4,7 +4,7 @@ Each `optimizer.step()` is a commit point, at which every rank stores a snapshot
 others wait in their collectives. A spare that has run the script's setup in a sandbox restores the snapshot,
 receives the tensors from a replica or a mirror, and repeats the interrupted step.
 
-Start with `hooks.py`, where the script enters Keepstep. Then read `commit.py` for a healthy rank,
+Start with `hooks.py`, where the script enters Keepstep. Then read `commit/coordinator.py` for a healthy rank,
 `takeover/recovery.py` for a survivor, and `takeover/sequence.py` for a spare. README.md explains the design.
 
 - `startup/` has the entry modules, and `process/` the access to the script's interpreter.

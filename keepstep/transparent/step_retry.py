@@ -23,10 +23,7 @@ from keepstep.core.worker.takeover import KeepState
 from keepstep.exit_codes import EXIT_NAN
 from keepstep.transparent import backward_loss, step_values
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.mirroring.sources import is_stored
-from keepstep.transparent.mirroring.stash import stash_rank
 from keepstep.transparent.records import CommitRecord
-from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.storages import pages
 from keepstep.wire.memory.shared_memory import Phase
@@ -62,16 +59,9 @@ def _gradients(optimizer: Optimizer) -> Iterator[Tensor | None]:
 class StepRetry:
     """Decides not to commit a step, and prepares the rank's restart. Use it on the training thread."""
 
-    def __init__(
-        self,
-        session: Session,
-        tensors: TensorState,
-        mirror: TransparentMirror,
-        is_settled: Callable[[], bool],
-    ) -> None:
+    def __init__(self, session: Session, mirror: TransparentMirror, is_settled: Callable[[], bool]) -> None:
         self._is_settled = is_settled
         self._session = session
-        self._tensors = tensors
         self._mirror = mirror
         self._retries_nan = session.link.welcome.on_nan == "retry"
         self._check: NanCheck | None = None
@@ -148,7 +138,6 @@ class StepRetry:
         session = self._session
         machine = session.machine
         session.segment.enter(Phase.WAITING)
-        follow_mirror = session.on_announce  # a stash stops the mirror, because it expects an exit
         report = prepare()
         self._send(report)
 
@@ -168,12 +157,11 @@ class StepRetry:
             if not clock.wait_for(session.lock, is_over, limit_s) and session.is_current(generation):
                 session.groups.abort(f"step {report.step} was not repeated within {limit_s:g} s")
             session.lock.wait_for(is_over)  # a recovery has deadlines of its own
-            session.on_announce = follow_mirror
-            if not is_canceled():
-                return False
-            follow_mirror()
-            session.segment.enter(Phase.GATE)
-            return True
+            was_canceled = is_canceled()
+            self._mirror.cancel_restart(in_same_generation=was_canceled)
+            if was_canceled:
+                session.segment.enter(Phase.GATE)
+            return was_canceled
 
     def check_unprotected(self, optimizer: Optimizer) -> None:
         """End the job instead of applying NaN in a step without a barrier, which cannot be repeated."""
@@ -190,16 +178,13 @@ class StepRetry:
 
     def _keep_state(self, generation: Generation) -> bool:
         """Return whether a successor would find the committed tensors, after a stash if that is needed."""
-        session = self._session
-        is_mirrored = self._mirror.assigned
-        stored_as = session.rank if is_mirrored else stash_rank(self._tensors)
-        if stored_as is None or not self._committed_pages or session.groups.observing:
+        if not self._committed_pages or self._session.groups.observing:
             return False
         # New workers find a replica's stash by the replica sets, and no survivor will be left to name them.
-        if not (is_mirrored or pages.decode(self._committed_pages).facts["replicas"]):
+        if not (self._mirror.assigned or pages.decode(self._committed_pages).facts["replicas"]):
             return False
         self._mirror.before_restart(generation.number, KeepState(replica_stays=False))
-        return is_stored(session, stored_as, is_mirrored=is_mirrored)
+        return self._mirror.is_state_kept()
 
     def _send(self, report: StepRejected) -> None:
         with contextlib.suppress(OSError, ValueError):

@@ -28,14 +28,9 @@ _UNKNOWN_REASON = "another rank cannot be protected"
 
 
 class ProtectionEnd:
-    """Spreads one rank's end of protection to all, through a commit barrier. Use it on the training thread.
-
-    Attributes:
-        is_agreed: All ranks have learned of it in the same barrier, so none enters that of a later step.
-    """
+    """Spreads one rank's end of protection to all, through a commit barrier. Use it on the training thread."""
 
     def __init__(self, session: Session) -> None:
-        self.is_agreed = False
         self._session = session
         self._counted_in: AgentStore | None = None
         self._errors = StoreErrorGuard(session, "the ranks cannot tell each other why they are unprotected")
@@ -68,7 +63,6 @@ class ProtectionEnd:
         Every rank reports the reason, because the first report may be lost with its node. The controller would then
         take a job without snapshots for protected.
         """
-        self.is_agreed = True
         session = self._session
         if session.checks.disabled:
             return

@@ -24,7 +24,7 @@ from keepstep.transparent.checkpointing.resumption import Resumption, reject_oth
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.store import default_store
-from keepstep.transparent.commit import CommitCoordinator
+from keepstep.transparent.commit.coordinator import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder

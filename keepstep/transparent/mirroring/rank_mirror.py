@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from typing import NamedTuple
 
 from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
@@ -32,6 +33,13 @@ from keepstep.worker.session.session import Session
 ARGUMENTS = "optimizer.step() is called with a closure and further arguments, which a replacement could not pass again"
 
 
+class _StateLocation(NamedTuple):
+    """The rank under which agents hold a worker's tensors, and whether that rank has a mirror."""
+
+    rank: int
+    is_mirrored: bool
+
+
 class TransparentMirror:
     """A rank's side of its mirror. Methods run on the training thread unless noted.
 
@@ -51,12 +59,14 @@ class TransparentMirror:
         self._mirror = self._assignment.mirror
         self._lookup = MirrorLookup(session, self._assignment, restorable)
         self._stashing = threading.Lock()
+        self._kept_at: _StateLocation | None = None  # as of the last `before_restart`
         self._followed: Generation | None = None
         self._begun: Lineage | None = None
         self._logged_step = 0  # to which the last update that was sent leads
         self._awaited_decision = False
         self._failure = ""  # the latest; it outlasts the assignment, which the controller may withdraw
-        self._gave_up = self._has_hook_tables = False
+        self._gave_up = False
+        self._has_hook_tables = False
         self.covered = False
 
     @property
@@ -159,7 +169,7 @@ class TransparentMirror:
             )
             self.close()
 
-    # ---- the recovery thread --------------------------------------------------------------------
+    # ---- the recovery thread, or the training thread while it waits to repeat a step ------------
 
     def before_vote(self) -> None:
         """List the mirror in the vote of a former migration source, whose target may have trained on."""
@@ -197,25 +207,43 @@ class TransparentMirror:
         with self._stashing:
             return self._stash(generation, action)
 
+    def is_state_kept(self) -> bool:
+        """After `before_restart`, ask the agents whether a successor would find the tensors of the last update."""
+        kept_at = self._kept_at
+        return kept_at is not None and is_stored(self._session, kept_at.rank, is_mirrored=kept_at.is_mirrored)
+
+    def cancel_restart(self, *, in_same_generation: bool = False) -> None:
+        """Resume the mirror if this thread's `before_restart` has stopped it, because the worker stays after all."""
+        self._assignment.resume()
+        # The first commit point of a new generation applies the assignment anyway.
+        if in_same_generation:
+            self._assignment.follow()
+
     def _stash(self, generation: int, action: KeepState) -> bool:
-        session, node = self._session, self._assignment.node
-        rank, lineage = session.rank if node else stash_rank(self._tensors), session.machine.lineage
+        session = self._session
+        node = self._assignment.node
+        rank = session.rank if node else stash_rank(self._tensors)
+        self._kept_at = None if rank is None else _StateLocation(rank, is_mirrored=bool(node))
         if rank is None or not must_stash(action, is_mirrored=bool(node)):
             return False
-        digest, own = self._mirror.digest if node and self._begun == lineage else "", session.identity.node
+        digest, own = (
+            self._mirror.digest if node and self._begun == session.machine.lineage else "",
+            session.identity.node,
+        )
         if node:
-            session.on_announce = lambda: None
-            self._mirror.assign("", rank, generation)  # unlike `close`, this is thread-safe
+            self._assignment.suspend(rank, generation)
         try:
             stash_shared(session, self._tensors, rank, generation)
         except MirrorError as error:
             session.log(f"cannot leave the tensors that mirrors omit with the agent of {own}: {error}")
-        if is_stored(session, rank, is_mirrored=bool(node)):
+        if self.is_state_kept():
             return False
         try:
             stash_tensors(session, self._tensors, rank, generation, digest)
         except MirrorError as error:
-            session.log(f"no mirror holds this rank's tensors, and it leaves none with its agent: {error}")
+            # An agent admits one writer for all replicas of a shard, so it is normal for the others to end here.
+            outlook = "no mirror holds this rank's tensors" if node else "one replica's stash is enough"
+            session.log(f"this rank has left no stash with the agent of {own} ({error}); {outlook}")
             return False
         session.log(f"no mirror holds this rank's tensors, so they were left with the agent of {own}")
         if node:

@@ -33,8 +33,7 @@ from keepstep.transparent import step_values
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.store import default_store
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.mirroring.sources import is_stored, stored_digests
-from keepstep.transparent.mirroring.stash import stash_rank
+from keepstep.transparent.mirroring.sources import stored_digests
 from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.takeover.early_abort import EarlyAbort
 from keepstep.transparent.takeover.migration import TransparentMigrationSource
@@ -311,14 +310,10 @@ class RecoveryThread:
             session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLLING_FORWARD)
 
     def _restart_if_stored(self, generation: Generation, keep_state: takeover.KeepState) -> None:
-        session = self._session
-        stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
-        follow_mirror = session.on_announce  # a stash stops the mirror, because it expects an exit
         is_complete = self._keep_state(generation, keep_state)
-        is_found = stored_as is not None and is_stored(session, stored_as, is_mirrored=self._mirror.assigned)
-        if restart := takeover.after_early_stash(is_stored=is_found and is_complete):
+        if restart := takeover.after_early_stash(is_stored=self._mirror.is_state_kept() and is_complete):
             self._restart(generation, restart)
-        session.on_announce = follow_mirror  # the vote may let this rank roll and train on
+        self._mirror.cancel_restart()  # the vote may let this rank roll and train on
 
     def _keep_state(self, generation: Generation, action: takeover.KeepState) -> bool:
         """Stash what no agent holds. Returns False if the update that the mirror has logged stays incomplete."""

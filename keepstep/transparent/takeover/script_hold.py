@@ -23,7 +23,7 @@ _TAKES_LOCKS = tuple(
     _PACKAGE + path
     for path in (
         "transparent/collectives/",
-        "transparent/commit.py",
+        "transparent/commit/",
         "transparent/journal/",
         "transparent/tensors/",
         "worker/groups/",

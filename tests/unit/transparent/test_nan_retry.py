@@ -41,6 +41,6 @@ def test_nan_counts_unless_the_scaler_has_seen_it(overflows):
 
 def test_default_reads_no_gradient():
     session = SimpleNamespace(link=SimpleNamespace(welcome=WorkerSettings()), subscribe=lambda *_: None)
-    retry = StepRetry(session, None, None, None)
+    retry = StepRetry(session, None, None)
     retry.start(object())
     assert not retry.has_nan()

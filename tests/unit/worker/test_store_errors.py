@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.transparent.commit import CaptureBackoff
+from keepstep.transparent.commit.snapshots import CaptureBackoff
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.recovery.recovery_steps import all_sources_ready
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -31,6 +32,7 @@ class MirrorAssignment:
         self._session = session
         self._rank = -1
         self._is_required = False
+        self._suspending_threads: set[int] = set()
         self.node = ""
         self.mirror = ShardMirror(
             session.mirrors,
@@ -41,9 +43,22 @@ class MirrorAssignment:
             own_node=session.identity.node,
             **options,
         )
-        session.on_announce = self.follow
+        session.on_announce = self._on_announce
         session.on_abort.append(self.mirror.wake)
         self.follow()
+
+    def _on_announce(self) -> None:
+        if not self._suspending_threads:
+            self.follow()
+
+    def suspend(self, rank: int, generation: int) -> None:
+        """Stop writing, and ignore announcements until the calling thread calls `resume`. Thread-safe."""
+        self._suspending_threads.add(threading.get_ident())
+        self.mirror.assign("", rank, generation)  # unlike `close`, this is thread-safe
+
+    def resume(self) -> None:
+        """Undo this thread's `suspend`, if any. Writing starts at the next announcement or call of `follow`."""
+        self._suspending_threads.discard(threading.get_ident())
 
     def follow(self) -> None:
         """Apply the latest announcement. Thread-safe.

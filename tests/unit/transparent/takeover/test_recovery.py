@@ -114,7 +114,7 @@ class Session:
         self.checks = SimpleNamespace(passed=lambda _: effect("replica check passed"))
         self.store = Store()
         self.directory = SimpleNamespace(has_mirrors=False, mirror_node=lambda _: "")
-        for name in ("groups", "link", "identity", "mirrors", "log", "on_announce"):
+        for name in ("groups", "link", "identity", "mirrors", "log"):
             setattr(self, name, mock.Mock())
 
     @property
@@ -159,8 +159,8 @@ class Rank:
         if worker in FIRST.ranks:
             self.session.dispatch(events.Interrupted(generation=FIRST))
             self.session.dispatch(events.Connected(generation=0))
-        self.assignment = SimpleNamespace(node="", mirror=mock.Mock(digest=""))
-        self.assignment.mirror.assign = lambda *_: self.effect("stop mirror")
+        self.assignment = SimpleNamespace(node="", mirror=mock.Mock(digest=""), resume=mock.Mock())
+        self.assignment.suspend = lambda *_: self.effect("stop mirror")
         self.migration = mock.Mock(stale=False)
         self.progress = SimpleNamespace(resumption_due=False)
         self.tensors = self._tensors()
@@ -396,9 +396,8 @@ def test_rank_that_cannot_stash_the_shared_tensors_of_its_logged_update_stays(su
     survivor.assignment.node = "n1"
     survivor.is_stored = True
     survivor.thread._mirror._logged_step = 1
-    follow_mirror = survivor.session.on_announce
     assert survivor.connect(PEER_REPLACED)[-1] == "connect"
-    assert survivor.session.on_announce is follow_mirror
+    survivor.assignment.resume.assert_called_once()
 
 
 def test_rank_in_the_barrier_rolls_if_a_survivor_has_passed_it(survivor):

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import torch.distributed as dist
 
-from keepstep.transparent.commit import CaptureBackoff
+from keepstep.transparent.commit.snapshots import CaptureBackoff
 
 
 def captures_of_rank_0(steps, is_failing):

@@ -1,0 +1,214 @@
+"""The order of a commit point's phases, and the ways in which protection and the script end."""
+
+from unittest import mock
+
+import pytest
+
+from keepstep.core.checkpoints.barrier import end_of_protection
+from keepstep.core.types import BACKWARD_LOSS_KEY
+from keepstep.core.worker.commit import RankCondition
+from keepstep.transparent.commit.coordinator import ENDED_EARLY, MISALIGNED
+from keepstep.wire.memory.shared_memory import Phase
+
+PHASES = (
+    ("collectives.await_tasks", "drills.end_segment", "files.end_segment", "recovery.start"),
+    ("collectives.wait_idle", "census.at_commit_point", "mirror.before_capture", "files.before_capture"),
+    ("capture", "census.after_capture", "values.end_segment"),
+    ("store.store", "backup.wait_for_backup", "mirror.before_barrier", "migration.before_barrier"),
+    ("collectives.barrier",),
+    ("store.mark_committed", "inputs.committed", "drills.committed", "saver.committed"),
+    ("tensors.serving.plan_checksums", "collectives.commit"),
+    ("tensors.before_update", "update", "tensors.after_update"),
+    ("migration.after_update", "writer.flush", "nan_watch.start", "state_reports.after_update"),
+    ("saver.updated", "drills.updated", "mirror.after_update"),
+    ("files.begin_segment", "tasks.begin_segment", "drills.begin_segment", "values.begin_segment"),
+)
+ALL_CALLS = [name for phase in PHASES for name in phase]
+RELEASES = ["remove_hooks", "files.close", "heap.release", "store.release", "collectives.release"]
+
+
+def test_commit_point_runs_its_phases_in_order(rank):
+    rank.calls()
+    rank.step(2)
+    assert rank.calls(*ALL_CALLS, *RELEASES) == ALL_CALLS * 2
+    assert rank.commits.condition is RankCondition.COMMITTING
+
+
+def test_healthy_step_asks_nothing_of_the_store_or_the_controller(rank):
+    rank.step(10)
+    assert rank.session.store.mock_calls == []
+    assert rank.session.sent(object) == []
+
+
+def test_step_is_reported_with_its_loss(rank):
+    rank.step(3)
+    rank.parts.writer.flush.assert_called_with(1, 2, 0)
+    assert rank.parts.writer.waiting == {BACKWARD_LOSS_KEY: 0.5}
+    assert rank.session.segment.step == 3
+
+
+def test_recoveries_are_deferred_during_the_update(rank):
+    rank.commits.before_update(rank.parts.point)
+    assert rank.session.machine.masked
+    assert rank.session.segment.phase is Phase.UPDATE
+    rank.commits.after_update(rank.optimizer)
+    assert not rank.session.machine.masked
+    assert rank.session.segment.phase is Phase.STEP
+
+
+def test_exception_in_an_update_is_not_retried(rank):
+    rank.commits.before_update(rank.parts.point)
+    try:
+        raise MemoryError
+    except MemoryError:
+        rank.commits.after_update(rank.optimizer)
+    assert not rank.session.retries_exceptions
+    rank.step()
+    assert rank.session.retries_exceptions
+    assert rank.session.machine.step_count == 2
+
+
+@pytest.mark.parametrize(
+    ("last_bucket_ns", "device_ns", "computed_ns"), [(0, 0, 100), (80, 0, 80), (0, 30, 130)]
+)
+def test_capture_is_subtracted_from_the_compute_time_once(rank, last_bucket_ns, device_ns, computed_ns):
+    def capture(point, step, device_wait):
+        now_ns.return_value = 150
+        device_wait.within_capture_ns = device_ns
+        return mock.Mock(problems=())
+
+    waits = rank.session.groups.waits
+    waits.handed_ns = last_bucket_ns
+    rank.parts.capture.side_effect = capture
+    with mock.patch("time.monotonic_ns", return_value=100) as now_ns:
+        rank.commits.before_update(rank.parts.point)
+    assert waits.take(150) == computed_ns
+
+
+# ---- the wait for the GPU -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("follows_recovery", [False, True])
+def test_capture_starts_while_the_gpu_works_unless_a_verification_is_due(rank, follows_recovery):
+    rank.parts.collectives.only_device_is_busy.return_value = True
+    rank.recovery.verification_due = follows_recovery
+    rank.step()
+    first, _ = rank.calls("capture", "collectives.wait_idle")
+    assert first == ("collectives.wait_idle" if follows_recovery else "capture")
+
+
+@pytest.mark.parametrize("capture_fails_first", [False, True])
+def test_gpu_error_during_a_capture_does_not_end_protection(rank, capture_fails_first):
+    rank.parts.collectives.only_device_is_busy.return_value = True
+    rank.parts.collectives.wait_idle.side_effect = RuntimeError("CUDA error")
+    if capture_fails_first:
+        rank.parts.capture.side_effect = RuntimeError("a consequence")
+    with pytest.raises(RuntimeError, match="CUDA error"):
+        rank.step()
+    assert not rank.session.checks.failing
+    assert rank.calls("store.store", "collectives.barrier") == []
+
+
+# ---- the end of protection ----------------------------------------------------------------------
+
+
+def test_rank_signals_the_end_of_its_protection_in_one_last_barrier(rank):
+    rank.parts.collectives.why_job_cannot_recover.return_value = "DeepEP"
+    rank.step(3)
+    assert rank.contributions() == [end_of_protection(0)]
+    assert rank.calls("capture", "tensors.before_update", "files.begin_segment") == []
+    assert rank.session.checks.disabled_reason == "DeepEP"
+
+
+def test_copies_are_freed_once_after_the_last_committed_update(rank):
+    rank.barriers.append(lambda: end_of_protection(0))
+    rank.commits.before_update(rank.parts.point)
+    assert rank.commits.condition is RankCondition.ENDING
+    assert rank.session.checks.disabled
+    assert rank.calls(*RELEASES) == []
+    rank.commits.after_update(rank.optimizer)
+    assert rank.commits.condition is RankCondition.COUNTING
+    assert rank.calls(*RELEASES) == RELEASES
+    rank.step()
+    assert rank.calls(*RELEASES, "files.end_segment") == []
+
+
+def test_unprotected_rank_still_publishes_its_steps(rank):
+    rank.session.unsupported("DeepEP")
+    rank.step(4)
+    assert rank.session.segment.step == rank.session.machine.step_count == 4
+    assert rank.session.segment.published == 3
+
+
+def test_problem_of_one_rank_leaves_the_others_protected(rank):
+    rank.parts.collectives.why_rank_cannot_recover.return_value = "its setup is too large"
+    rank.step(2)
+    assert rank.contributions() == [0, 0]
+    rank.session.store.add.assert_called_once()
+
+
+def test_failed_release_does_not_stop_the_others(rank):
+    rank.parts.heap.release.side_effect = OSError
+    rank.commits.release()
+    assert rank.calls(*RELEASES) == RELEASES
+
+
+@pytest.mark.parametrize("reaches_barrier", [False, True])
+def test_misaligned_rank_trains_on_without_barriers(rank, reaches_barrier):
+    rank.parts.collectives.watcher.misaligned = True
+    rank.parts.collectives.wait_idle.return_value = reaches_barrier
+    rank.barriers.append(lambda: None)
+    rank.step(3)
+    rank.commits.finish()
+    assert rank.commits.condition is RankCondition.DETACHED
+    assert len(rank.contributions()) == reaches_barrier
+    assert MISALIGNED in rank.session.checks.disabled_reason
+    assert rank.session.segment.step == 3
+    assert rank.calls("collectives.commit", "collectives.stop_logging") == ["collectives.stop_logging"]
+
+
+def test_rank_of_a_finished_job_reports_no_problem(rank):
+    rank.session.released = True
+    rank.step(2)
+    assert rank.commits.condition is RankCondition.DETACHED
+    assert rank.contributions() == []
+    assert not rank.session.checks.failing
+
+
+# ---- the end of the script ----------------------------------------------------------------------
+
+
+def test_script_ends_with_a_barrier_that_has_no_snapshot(rank):
+    rank.step(2)
+    rank.calls()
+    rank.commits.finish()
+    expected = ["saver.finish", "collectives.saves.wait", "collectives.barrier", "nan_watch.at_end"]
+    assert rank.calls(*expected, "store.store", "mirror.before_barrier") == expected
+    assert rank.progress.final_step == 2
+    assert rank.session.segment.phase is Phase.DONE
+    assert rank.session.machine.masked
+
+
+def test_unprotected_rank_does_not_look_hung_in_the_final_barrier(rank):
+    phases = []
+    rank.barriers += [lambda: phases.append(rank.session.segment.phase) or 0] * 2
+    rank.session.unsupported("DeepEP")
+    rank.step(2)
+    rank.commits.finish()
+    assert phases == [Phase.GATE, Phase.WAITING]
+    rank.parts.collectives.barrier.assert_called_with(0, final=True)
+
+
+def test_script_without_a_step_ends_without_a_barrier(rank):
+    rank.commits.finish()
+    assert rank.contributions() == []
+    rank.parts.collectives.reconnector.wait_for_direct.assert_called_once()
+
+
+def test_script_that_ends_before_the_others_is_not_done(rank):
+    rank.step()
+    rank.parts.collectives.watcher.misaligned = True
+    rank.barriers.append(lambda: None)
+    rank.commits.finish()
+    assert ENDED_EARLY in rank.session.checks.disabled_reason
+    assert rank.session.segment.phase is not Phase.DONE
