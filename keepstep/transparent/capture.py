@@ -9,7 +9,7 @@ import traceback
 from collections import Counter
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch.optim import Optimizer
@@ -35,6 +35,7 @@ from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.tensors import generators
 
 MAX_WAYPOINTS = 64
+_ARGUMENTS_TAG = "arguments"
 _MAX_STEP_WRAPPERS = 4  # frames between a call of `step()` and the hook, such as a scheduler's
 
 OUTSIDE_SCRIPT = Problem(
@@ -54,18 +55,71 @@ UNREACHABLE = Problem(
 )
 
 
+class StepInputs(NamedTuple):
+    """The values that the script passes to an update. A replacement uses the lost rank's, not those of its warm-up.
+
+    Attributes:
+        loss: What the closure of `step()` has returned.
+        arguments: The positional and keyword arguments of a `step()` without a closure, if it has any.
+    """
+
+    loss: object = None
+    arguments: tuple[tuple[Any, ...], dict[str, Any]] | None = None
+
+    def to_stored(self) -> object:
+        """Return the one value that snapshots hold for both fields."""
+        return self.loss if self.arguments is None else (_ARGUMENTS_TAG, *self.arguments)
+
+    @classmethod
+    def from_stored(cls, stored: Any, *, has_closure: bool) -> StepInputs:
+        """Decode a result of `to_stored`. A closure may return any value, even one that looks like arguments."""
+        match stored:
+            case (str(tag), args, kwargs) if tag == _ARGUMENTS_TAG and not has_closure:
+                return cls(arguments=(args, kwargs))
+        return cls(loss=stored)
+
+
+class CommitExtras(NamedTuple):
+    """The state that a heap's snapshot holds beside the script's variables. Checkpoints fix its stored form."""
+
+    inputs: StepInputs
+    resources: external_resources.ResourceState
+    optimizer_traits: list[traits.OptimizerTraits]
+    running_saves: dict[str, Any]
+
+    def to_stored(self) -> tuple[object, ...]:
+        """Return a flat tuple. It ends with `running_saves` only if the script has made an asynchronous save."""
+        saves = [self.running_saves] if self.running_saves else []
+        return (self.inputs.to_stored(), self.resources, *self.optimizer_traits, *saves)
+
+    @classmethod
+    def from_stored(cls, stored: object, *, has_closure: bool) -> CommitExtras:
+        """Decode a result of `to_stored`."""
+        inputs, resources, *rest = cast(tuple[Any, ...], stored)
+        # An optimizer's traits are a tuple, so a dict can only be the saves.
+        running_saves = rest.pop() if rest and isinstance(rest[-1], dict) else {}
+        return cls(
+            inputs=StepInputs.from_stored(inputs, has_closure=has_closure),
+            resources=resources,
+            optimizer_traits=rest,
+            running_saves=running_saves,
+        )
+
+
+NO_INPUTS = StepInputs()
+
+
 @dataclass(frozen=True, slots=True)
 class CommitPoint:
     """A call of `optimizer.step()` by the frame `caller`.
 
     Attributes:
-        loss: What its closure returned. Without one, its positional and keyword arguments, if it has any.
         has_arguments: Whether it passes anything but a closure.
     """
 
     optimizer: Optimizer
     caller: FrameType
-    loss: object = None
+    inputs: StepInputs = NO_INPUTS
     has_arguments: bool = False
     has_closure: bool = False
 
@@ -124,15 +178,15 @@ class ScriptState:
             torch.cuda.synchronize()
         stack = point.stack()
         self.tensors.capture.before_capture(point.optimizer, stack)
-        extra = (
-            point.loss,
-            external_resources.capture(),
-            *self.tensors.capture.optimizer_traits(),
-            *self.collectives.saves.capture(),
+        extras = CommitExtras(
+            inputs=point.inputs,
+            resources=external_resources.capture(),
+            optimizer_traits=self.tensors.capture.optimizer_traits(),
+            running_saves=next(iter(self.collectives.saves.capture()), {}),
         )
         wait = None if device_wait is None else device_wait.finish_within_capture
         try:
-            snapshot = self.heap.capture(stack, extra, wait)
+            snapshot = self.heap.capture(stack, extras.to_stored(), wait)
             if wait is not None:
                 wait()  # a walk that has failed may not have got that far
         except BaseException:
@@ -156,31 +210,32 @@ class ScriptState:
 
     def restore(
         self, point: CommitPoint, state: CommitState, image: Image, *, final: bool
-    ) -> tuple[object, str]:
+    ) -> tuple[StepInputs, str]:
         """Take on `state`, right after a capture at `point`. Raises RestoreError.
 
         `final` is False for a waypoint, whose tensors keep their contents.
 
         Returns:
-            The closure's result, and how the restored state differs from `state`, if it does.
+            The inputs of the update, and how the restored state differs from `state`, if it does.
         """
         loaders.before_restore()
         external_resources.before_restore()
         self.tensors.restore.begin_restore(state.tensors, point.optimizer, final=final)
         try:
-            extra, inexact_reason = self.heap.restore(image, point.stack(), state.clocks), ""
+            extra = self.heap.restore(image, point.stack(), state.clocks)
+            inexact_reason = ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
-            extra, inexact_reason = error.extra, str(error)
-        loss, resources, *optimizer_traits = cast(tuple[Any, ...], extra)
-        has_saves = optimizer_traits and isinstance(optimizer_traits[-1], dict)
-        self.collectives.saves.restore(optimizer_traits.pop() if has_saves else {}, final=final)
-        traits.adopt(optimizer_traits)
+            extra = error.extra
+            inexact_reason = str(error)
+        extras = CommitExtras.from_stored(extra, has_closure=point.has_closure)
+        self.collectives.saves.restore(extras.running_saves, final=final)
+        traits.adopt(extras.optimizer_traits)
         # A client may draw random numbers when it connects, and the lost rank did not connect here.
         generator_state = generators.host_state()
-        external_resources.after_restore(resources)
+        external_resources.after_restore(extras.resources)
         generators.set_host_state(generator_state)
         self.collectives.groups.load_state(state.groups)
-        return loss, inexact_reason
+        return extras.inputs, inexact_reason
 
 
 class RouteTracker:
@@ -198,7 +253,8 @@ class RouteTracker:
 
     def resume(self, record: CommitRecord) -> None:
         """Continue from the record of the worker that this one replaces."""
-        self._route, self._previous = record.route, record.state
+        self._route = record.route
+        self._previous = record.state
 
     def extend_setup(self) -> None:
         """Let warm-ups see the files that the job has created until now, as they see those of its setup."""
@@ -218,10 +274,12 @@ class RouteTracker:
 
     def record(self, captured: Captured) -> tuple[CommitRecord, tuple[Problem, ...]]:
         """Return the record of a capture, and what keeps it from being restored. Call once per commit point."""
-        route, state = self._route, captured.state
+        route = self._route
+        state = captured.state
         new_site = state.site not in route.sites and len(route.sites) <= MAX_WAYPOINTS
         if state.step == 0:
-            results, files = self._collectives.take_results(), sandbox.record_first_commit()
+            results = self._collectives.take_results()
+            files = sandbox.record_first_commit()
             route = WarmupRoute(
                 setup_results=results,
                 files=files,
@@ -240,7 +298,8 @@ class RouteTracker:
         if unbuildable := captured.native - route.native:
             problems += (_unbuildable(min(unbuildable), len(route.waypoints)),)
         restorable = all(isinstance(problem, NoReplica) for problem in problems)
-        self._route, self._previous = route, state if restorable else None
+        self._route = route
+        self._previous = state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
         return CommitRecord(state, route), problems + ((unreachable,) if unreachable else ())
 
@@ -256,7 +315,8 @@ class RouteTracker:
         return self._previous is not None and len(self._route.waypoints) < MAX_WAYPOINTS
 
     def _with_waypoint(self, captured: Captured, *, new_site: bool) -> WarmupRoute:
-        route, site = self._route, captured.state.site
+        route = self._route
+        site = captured.state.site
         waypoints = route.waypoints
         if self._previous is None:
             self._unreachable[site] = UNREACHABLE

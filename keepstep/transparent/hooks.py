@@ -15,7 +15,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -36,7 +36,7 @@ from keepstep.transparent import (
     tensors,
     unprotected,
 )
-from keepstep.transparent.capture import CommitPoint
+from keepstep.transparent.capture import NO_INPUTS, CommitPoint, StepInputs
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives.graphs import graph_table
 from keepstep.transparent.integrations import catalog
@@ -47,9 +47,12 @@ from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors.optim import traits, zero
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
 from keepstep.worker.process import torch_internals
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of
 from keepstep.worker.process.forked_exit import flush_open_files
 from keepstep.worker.process.self_test import NCCL_PART, TRANSPARENT_PART, SelfTestPart, why_self_test_fails
+
+Result = TypeVar("Result")
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
@@ -94,9 +97,16 @@ class _UpdateSkipped(BaseException):
 
 
 @torch.compiler.disable
-def _uncompiled(function: Callable[[Any], object], argument: object) -> object:
+def _uncompiled(function: Callable[[Any], Result], argument: object) -> Result:
     """Call `function` without Dynamo. Decorating it anew in every step would leave a reference cycle each time."""
     return function(argument)
+
+
+def _then_commit(
+    closure: Callable[..., object], commit: Callable[[StepInputs], StepInputs]
+) -> Callable[..., object]:
+    """Return a closure for the optimizer that runs the script's, and then the commit point."""
+    return lambda *args, **kwargs: _uncompiled(commit, StepInputs(loss=closure(*args, **kwargs))).loss
 
 
 class _Hooks:
@@ -172,17 +182,18 @@ class _Hooks:
         has_arguments = sum(value is not None for value in (*args, *kwargs.values())) > has_closure
         is_continuation = not has_closure and observer.tensor_state.capture.continues_step(optimizer)
 
-        def commit(loss: object) -> object:
+        def commit(inputs: StepInputs) -> StepInputs:
             nonlocal committed, in_update
             if committed:
                 observer.unsupported(REPEATED_CLOSURE)
-                return loss
+                return inputs
             if has_arguments and has_closure and traits.defers_update(optimizer):
                 observer.unsupported(DEFERRED_ARGUMENTS)
             restored = observer.before_update(
-                CommitPoint(optimizer, caller, loss, has_arguments, has_closure)
+                CommitPoint(optimizer, caller, inputs, has_arguments, has_closure)
             )
-            committed, is_deferred = True, traits.defers_update(optimizer)
+            committed = True
+            is_deferred = traits.defers_update(optimizer)
             if restored is not None and not restored.update_due:
                 if not is_deferred:
                     raise _UpdateSkipped(restored)
@@ -190,7 +201,7 @@ class _Hooks:
                 observer.after_update(optimizer)
             else:
                 in_update = True
-            return loss if restored is None else restored.loss
+            return inputs if restored is None else restored.inputs
 
         self._in_step = True
         restore_device = _select_gpu(optimizer)
@@ -198,22 +209,24 @@ class _Hooks:
         try:
             # Lightning runs forward and backward in the closure, so the commit point follows it.
             if args and callable(closure := args[0]):
-                args = (lambda *a, **k: _uncompiled(commit, closure(*a, **k)), *args[1:])
+                args = (_then_commit(closure, commit), *args[1:])
             elif callable(closure := kwargs.get("closure")):
-                kwargs = {**kwargs, "closure": lambda *a, **k: _uncompiled(commit, closure(*a, **k))}
+                kwargs = {**kwargs, "closure": _then_commit(closure, commit)}
             elif not is_continuation:
                 # A callback may write outside the optimizer, so a replacement must never skip this update.
                 if has_arguments and any(map(inspect.isroutine, tree_leaves((args, kwargs)))):
                     traits.defer_updates(optimizer)
                 # A replacement passes the lost rank's arguments, and not those of its warm-up.
-                match _uncompiled(commit, ("arguments", args, kwargs) if has_arguments else None):
-                    case (str("arguments"), positional, keywords):
-                        args, kwargs = positional, keywords
-                    case _ if has_arguments:
-                        args, kwargs = (), {}
+                own_inputs = StepInputs(arguments=(args, kwargs)) if has_arguments else NO_INPUTS
+                inputs = _uncompiled(commit, own_inputs)
+                if inputs.arguments is not None:
+                    args, kwargs = inputs.arguments
+                elif has_arguments:
+                    args = ()
+                    kwargs = {}
             result = original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
-            result = skipped.restored.loss if has_closure else None
+            result = skipped.restored.inputs.loss if has_closure else None
         finally:
             zero.resume_broadcasts()
             try:
@@ -241,9 +254,7 @@ def _why_no_commit_point() -> str | None:
         return OTHER_THREAD
     if torch._C._current_graph_task_id() >= 0:
         return IN_BACKWARD
-    if recapture.is_in_wrapper() or (
-        torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
-    ):
+    if recapture.is_in_wrapper() or is_capturing():
         return f"{IN_GRAPH} {library_limits.OPTIMIZER_GRAPHS.fix() or 'Keep it outside.'}"
     return None
 
@@ -288,9 +299,8 @@ def _fix_composable_keys() -> None:
 
 
 def _start_worker(backend: str | None) -> ScriptObserver:
-    from keepstep.transparent.worker import (
-        TransparentWorker,  # not needed by a script that never communicates
-    )
+    # A script that never communicates does not need this module.
+    from keepstep.transparent.worker import TransparentWorker
 
     return TransparentWorker(backend)
 

@@ -15,7 +15,8 @@ from keepstep.transparent import sandbox
 from keepstep.worker.process.connections.agent_client import Identity
 from keepstep.worker.session.session import Session
 
-EXIT_WAIT_S, _POLL_S = 5.0, 0.01
+EXIT_WAIT_S = 5.0
+_POLL_S = 0.01
 
 
 def await_background_threads() -> None:

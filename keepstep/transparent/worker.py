@@ -45,6 +45,7 @@ from keepstep.wire.memory.shared_memory import Phase
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import output
 from keepstep.worker.process.connections.agent_client import Identity
+from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.devices import gpu_of, has_current_context, shown_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
@@ -69,7 +70,8 @@ class TransparentWorker:
         uses_nccl = "nccl" in backend.lower() if backend else torch.cuda.is_available()
         session.device_type = "cuda" if uses_nccl else "cpu"
         session.gpu = shown_gpu(None) if uses_nccl else None
-        progress, faults = LoopProgress(), Faults.from_environment(session)
+        progress = LoopProgress()
+        faults = Faults.from_environment(session)
         generation = self._await_generation(progress)
         self._rank = self._choose_rank(generation)
         set_rank_environment(self._rank)
@@ -103,7 +105,8 @@ class TransparentWorker:
                 self._connect(generation)
                 backward_loss.passes.start(self._report_passes)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
-        mirror, migration = TransparentMirror(session, tensors), TransparentMigrationSource(session)
+        mirror = TransparentMirror(session, tensors)
+        migration = TransparentMigrationSource(session)
         recovery = RecoveryThread(
             session, collectives.reconnector, tensors, faults, progress, migration, mirror
         )
@@ -181,7 +184,8 @@ class TransparentWorker:
     def _report_census(self, passed: bool, detail: str) -> None:
         session = self._session
         step = session.machine.step_count
-        address, traits = self._drills.address(), self._drills.traits()
+        address = self._drills.address()
+        traits = self._drills.traits()
         session.link.send(
             CensusTaken(
                 worker=session.worker,
@@ -239,7 +243,7 @@ class TransparentWorker:
         self._session.unsupported(reason)
         # No commit point may follow, as when the script steps in its backward pass or replays a graph.
         unprotected.remove_hooks()
-        if has_current_context() and torch.cuda.is_current_stream_capturing():
+        if is_capturing():
             unprotected.after_graph_capture(self._commits.release)
 
     def before_update(self, point: CommitPoint) -> Restored | None:

@@ -10,7 +10,7 @@
     7. Begin a segment     Record the effects of the next step           The script sees the error
 
 `before_update` runs phases 1 to 4 and begins the update, and `after_update` runs the rest. A rank whose protection
-has ended for good starts at phase 5. `RankCondition` in `core/worker/commit.py` says how it gets there.
+has ended for good skips phases 2 to 4. `RankCondition` in `core/worker/commit.py` says how it gets there.
 
 Threads: each phase runs on the training thread, inside `optimizer.step()`. The recovery thread may run a whole
 recovery during phases 1 to 3, and the training thread then waits for it. From the barrier until the step is

@@ -161,7 +161,9 @@ class TransparentMirror:
         session = self._session
         assert session.rank is not None
         if not self._gave_up:
-            self._gave_up, self._failure, node = True, reason, self._assignment.node
+            self._gave_up = True
+            self._failure = reason
+            node = self._assignment.node
             session.link.send(
                 MirrorChanged(
                     worker=session.worker, rank=session.rank, node=node, failure="unsupported", reason=reason
@@ -226,10 +228,8 @@ class TransparentMirror:
         self._kept_at = None if rank is None else _StateLocation(rank, is_mirrored=bool(node))
         if rank is None or not must_stash(action, is_mirrored=bool(node)):
             return False
-        digest, own = (
-            self._mirror.digest if node and self._begun == session.machine.lineage else "",
-            session.identity.node,
-        )
+        digest = self._mirror.digest if node and self._begun == session.machine.lineage else ""
+        own = session.identity.node
         if node:
             self._assignment.suspend(rank, generation)
         try:

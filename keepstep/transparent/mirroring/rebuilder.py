@@ -66,7 +66,8 @@ class TransparentRebuilder:
         return [lineage for lineage in restorable(reader) if self._has_snapshot(lineage)]
 
     def _has_snapshot(self, lineage: Lineage) -> bool:
-        link, rank = self._session.link, self._session.rank
+        link = self._session.link
+        rank = self._session.rank
         assert rank is not None
         return retry_lookup(lambda: link.fetch("record", rank, lineage=lineage.digest)).data is not None
 
@@ -82,11 +83,13 @@ class TransparentRebuilder:
             result = self._read_stash(lineage)
         else:
             with session.lock:
-                self._done, self.requested = Future(), lineage
+                self._done = Future()
+                self.requested = lineage
                 session.lock.notify_all()
             result = self._done.result()  # every read has a deadline, and the rest is local
         self._lookup.close()
-        self._lineage, self.result = lineage, result
+        self._lineage = lineage
+        self.result = result
         return result
 
     @contextlib.contextmanager

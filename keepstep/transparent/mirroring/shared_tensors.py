@@ -42,10 +42,13 @@ def fetch(session: Session, ranks: Sequence[int], fingerprint: str, into: Tensor
         RestoreError: If none has. Errors of a transfer propagate.
     """
     with session.lock:
-        generation, plan, store = session.machine.generation, session.machine.recovery_plan, session.store
+        generation = session.machine.generation
+        plan = session.machine.recovery_plan
+        store = session.store
     if generation is None or plan is None or plan.lineage is None or store is None:
         raise MirrorError("a newer generation has begun")
-    key, limit_s = state_key(session, plan.lineage.digest), timeout_s(session, "offer")
+    key = state_key(session, plan.lineage.digest)
+    limit_s = timeout_s(session, "offer")
     for rank in ranks:
         if plan.courses[worker := generation.ranks[rank]] in (Course.KEEP, Course.ROLL):
             address = store.get_within(f"serve/{worker}", limit_s).decode()
@@ -80,7 +83,8 @@ def completed(reader: MirrorReader, needed: Sequence[str], pieces: Mapping[str, 
 
 class _CompletedReader:
     def __init__(self, reader: MirrorReader, added: Mapping[str, Tensor]) -> None:
-        self._reader, self._added = reader, added
+        self._reader = reader
+        self._added = added
         self.node = reader.node
         self.entries = reader.entries | {
             key: Entry(key=key, size_bytes=data.numel(), step=0, meta=b"") for key, data in added.items()

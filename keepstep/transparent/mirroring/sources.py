@@ -78,8 +78,6 @@ class MirrorSource:
     def result(self) -> TransferResult:
         """Describe the rebuild, including the script's own update."""
         assert self.rebuilt is not None
-        size_bytes, seconds = (
-            self.rebuilt.read_bytes + self._content_bytes,
-            time.monotonic() - self._started_s,
-        )
+        size_bytes = self.rebuilt.read_bytes + self._content_bytes
+        seconds = time.monotonic() - self._started_s
         return TransferResult(size_bytes, seconds, (), True, self._reader.node, self.rebuilt.updates + 1)

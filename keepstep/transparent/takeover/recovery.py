@@ -28,7 +28,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.transparent import step_values
 from keepstep.transparent.collectives.reconnector import Reconnector
 from keepstep.transparent.collectives.store import default_store
@@ -155,7 +155,8 @@ class RecoveryThread:
         self.early_abort.answer_peers(generation, session.store)
         self._restart_during_warm_up(generation)
         self._tensors.peers.publish(session.store)
-        held_key, machine = f"held/{self._tensors.peers.shard()}", session.machine
+        held_key = f"held/{self._tensors.peers.shard()}"
+        machine = session.machine
         if machine.has_state and not machine.needs_mirror and session.worker in generation.ranks:
             session.store.set(held_key, "1")
         rendezvous(session, generation)
@@ -181,7 +182,8 @@ class RecoveryThread:
         if not exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=False):
             return
         with session.lock:
-            recovery_plan, sources = session.machine.recovery_plan, session.machine.sources
+            recovery_plan = session.machine.recovery_plan
+            sources = session.machine.sources
             if (
                 recovery_plan is None
                 or recovery_plan.target is None
@@ -326,5 +328,5 @@ class RecoveryThread:
         if action.keep_state is not None:
             self._keep_state(generation, action.keep_state)
         self._session.terminate(
-            f"this rank restarts from its snapshot: {action.reason}", status=EXIT_RESTART_IN_PLACE
+            f"this rank restarts from its snapshot: {action.reason}", status=action.exit_status
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from torch.optim import Optimizer
 
@@ -38,6 +38,13 @@ from keepstep.worker.session.recovery.recovery_steps import report_inexact, repo
 MAX_LISTED = 3
 
 
+class _PlannedRecord(NamedTuple):
+    """The record that a recovery plan has named by the digest of its lineage."""
+
+    digest: str
+    record: CommitRecord
+
+
 class Replacement(StateSource):
     """A worker that takes over `rank`. `on_restored` gets the record, once the worker holds all its state."""
 
@@ -62,9 +69,8 @@ class Replacement(StateSource):
         # The newest record guides the warm-up, although its step may never be committed.
         self.record = self._fetch(None)
         self._loaded_history = self.record.route.files
-        # The recovery thread sets these two, and the training thread `_is_heap_restored`, under the session's lock.
-        self._planned_lineage: str | None = None
-        self._planned_record: CommitRecord | None = None
+        # The recovery thread sets `_planned`, and the training thread `_is_heap_restored`, under the session's lock.
+        self._planned: _PlannedRecord | None = None
         self._is_heap_restored = False
         recovery.receiver = self
         script.tensors.restore.learn_replicas(self.record.state.tensors)
@@ -95,9 +101,9 @@ class Replacement(StateSource):
             self._recovery.start()
             session.groups.set_state(aborted=True)
             session.join()
-        self._wait_for(lambda: self._planned_record is not None)
-        assert self._planned_record is not None
-        self.record = self._planned_record
+        self._wait_for(lambda: self._planned is not None)
+        assert self._planned is not None
+        self.record = self._planned.record
 
     def end_warm_up(self) -> None:
         route = self.record.route
@@ -167,14 +173,15 @@ class Replacement(StateSource):
 
     def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
         """Have the plan's snapshot restored, and get its tensors. Returns False if a newer generation intervened."""
-        session, lineage = self._session, action.recovery_plan.lineage
+        session = self._session
+        lineage = action.recovery_plan.lineage
         assert lineage is not None
-        if self._planned_lineage not in (None, lineage.digest):
+        planned = self._planned or _PlannedRecord(lineage.digest, self._fetch(lineage.digest))
+        # An earlier generation's record may be restored already, which cannot be undone.
+        if planned.digest != lineage.digest:
             self.fail("the other ranks have moved to another step", retry=True)
-        record = self._planned_record or self._fetch(lineage.digest)
         with session.lock:
-            self._planned_lineage = lineage.digest
-            self._planned_record = record
+            self._planned = planned
             session.lock.notify_all()
             session.lock.wait_for(lambda: self._is_heap_restored or not session.is_current(generation))
             if not session.is_current(generation):
@@ -183,7 +190,7 @@ class Replacement(StateSource):
         try:
             if (result := self._rebuilder.result) is None:
                 # A migration's source has all of its rank's tensors.
-                is_private = not generation.planned and exceeds_replica(record.state.tensors)
+                is_private = not generation.planned and exceeds_replica(planned.record.state.tensors)
                 if isinstance(action, RebuildState) or (is_private and self._rebuilder.reaches(lineage)):
                     result = self._rebuilder.rebuild(lineage)
                 else:
@@ -202,7 +209,8 @@ class Replacement(StateSource):
 
     def _fetch(self, lineage: str | None) -> CommitRecord:
         """Return the rank's record of `lineage`, or its newest."""
-        session, rank = self._session, self._rank
+        session = self._session
+        rank = self._rank
         answer = retry_lookup(
             lambda: (
                 fetch_newest_record(session, rank)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from keepstep.transparent import sandbox
-from keepstep.transparent.capture import Captured, CommitPoint, ScriptState
+from keepstep.transparent.capture import Captured, CommitPoint, ScriptState, StepInputs
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import compiler_loading
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
@@ -20,12 +20,12 @@ MAX_STEPS_WITHOUT_WAYPOINT = 16
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The script's state was replaced, so `optimizer.step()` must return `loss`.
+    """The script's state was replaced, so `optimizer.step()` must go on with `inputs`.
 
     It makes no update, unless `update_due`: the tensors are then as they were before it.
     """
 
-    loss: object
+    inputs: StepInputs
     update_due: bool = False
     inexact_reason: str = ""  # how the restored state differs from the snapshot
 
@@ -45,7 +45,8 @@ class WarmUp:
 
     def arrive(self, point: CommitPoint) -> Captured:
         """Capture this process's own state, which a restore is matched against."""
-        self._step, self._obstacles = self._step + 1, None
+        self._step = self._step + 1
+        self._obstacles = None
         compiler_loading.publish_compiler_settings()
         self._script.collectives.await_tasks()
         captured = self._script.capture(point, self._step)
@@ -63,9 +64,11 @@ class WarmUp:
 
     def restore(self, point: CommitPoint, state: CommitState, *, final: bool = True) -> Restored:
         """Take on `state`, which must have no obstacles. Raises RestoreError."""
-        loss, inexact_reason = self._script.restore(point, state, self._decoded(state), final=final)
-        self._step, self._image, self._obstacles = state.step, None, None
-        return Restored(loss, inexact_reason=inexact_reason)
+        inputs, inexact_reason = self._script.restore(point, state, self._decoded(state), final=final)
+        self._step = state.step
+        self._image = None
+        self._obstacles = None
+        return Restored(inputs, inexact_reason=inexact_reason)
 
     def is_within_one_step(self, record: CommitRecord) -> bool:
         """Return whether `record`, or the commit point before it, can be restored here."""
@@ -77,10 +80,12 @@ class WarmUp:
     def _next_waypoint(self, record: CommitRecord) -> Waypoint | None:
         """Return the earliest waypoint that starts here and brings the script closer to `record`."""
         waypoints = record.route.waypoints
-        ahead = [one for one in waypoints if one.start.step not in self._visited]
+        ahead = [waypoint for waypoint in waypoints if waypoint.start.step not in self._visited]
         # A site that is seldom reached may have been passed on the way to later waypoints.
-        returning = [one for one in waypoints if one.leads_to == record.state.site != self._site]
-        return next((one for one in ahead or returning if not self.obstacles(one.start)), None)
+        returning = [
+            waypoint for waypoint in waypoints if waypoint.leads_to == record.state.site != self._site
+        ]
+        return next((waypoint for waypoint in ahead or returning if not self.obstacles(waypoint.start)), None)
 
     def continue_towards(self, point: CommitPoint, record: CommitRecord) -> Restored | None:
         """Prepare the next segment. Returns None if the script must apply its update as usual.
@@ -100,7 +105,9 @@ class WarmUp:
             self._script.collectives.load_results(b"")
             return None
         start = waypoint.start
-        self._visited.update(one.start.step for one in record.route.waypoints if one.start.step <= start.step)
+        self._visited.update(
+            other.start.step for other in record.route.waypoints if other.start.step <= start.step
+        )
         restored = None
         if start.step != self._step:
             sandbox.reveal()  # a later phase may read what an earlier one has written

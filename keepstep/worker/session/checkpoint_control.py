@@ -186,13 +186,15 @@ class CheckpointControl:
         session = self._session
         session.dispatch(StateAdopted(step=step, lineage=Lineage(lineage, step)))
         session.segment.step = session.segment.published = step
-        applied, ignored = _log_changes("applied", applied), _log_changes("ignored", ignored)
+        applied = _log_changes("applied", applied)
+        ignored = _log_changes("ignored", ignored)
         self._send(CheckpointRestored(worker=self._worker, step=step, applied=applied, ignored=ignored))
 
     def reject(self, reason: str, *, damaged: bool) -> NoReturn:
         """Give up loading. An older checkpoint is tried if this one is `damaged`, and otherwise the job ends."""
         assert self._spec is not None and self.to_load is not None
-        name, reason = self.to_load.name, reason[:MAX_REASON_CHARS]
+        name = self.to_load.name
+        reason = reason[:MAX_REASON_CHARS]
         self._send(CheckpointRejected(worker=self._worker, name=name, reason=reason, damaged=damaged))
         self._session.segment.enter(Phase.WAITING)
         clock.sleep(self._spec.timeout_s + SLACK_S)
@@ -203,22 +205,23 @@ class CheckpointControl:
     def _on_request(self, request: SaveCheckpoint) -> None:
         with self._session.lock:
             if request.serial != self._serial:
-                self._serial, self._request = request.serial, request
+                self._serial = request.serial
+                self._request = request
 
     def encode(self, pending: int, *, final: bool = False) -> int:
         """Return this rank's contribution to the barrier. A `final` one follows the last step, and saves nothing."""
         if self._spec is None:
             return pending
-        machine, request = self._session.machine, self._request
+        machine = self._session.machine
+        request = self._request
         self._barrier = machine.generation
         assert self._barrier is not None
         if request is None or final or (machine.step_count + 1) % request.multiple_of:
-            self._signaled, wanted = None, BarrierRequest.NONE
+            self._signaled = None
+            wanted = BarrierRequest.NONE
         else:
-            self._signaled, wanted = (
-                request,
-                BarrierRequest.SAVE_AND_STOP if request.stop else BarrierRequest.SAVE,
-            )
+            self._signaled = request
+            wanted = BarrierRequest.SAVE_AND_STOP if request.stop else BarrierRequest.SAVE
         return barrier.encode(self._barrier.number, pending, wanted)
 
     def decode(self, reduced: int) -> int:
@@ -249,7 +252,8 @@ class CheckpointControl:
         """Start the save that is due, of `step` committed steps, and return the name of its directory."""
         assert self._spec is not None and self._barrier is not None
         name = self._begun = self._spec.name(step, self._barrier.number)
-        self._holds, self._due = self._due is BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
+        self._holds = self._due is BarrierRequest.SAVE_AND_STOP
+        self._due = BarrierRequest.NONE
         self._lineages[name] = (step, lineage, clock.running_s())
         if self._leads:
             grows = self._signaled is not None and self._signaled.grows
@@ -280,7 +284,8 @@ class CheckpointControl:
         if not self._holds:
             return
         assert self._spec is not None
-        session, until_s = self._session, clock.running_s() + self._spec.timeout_s + SLACK_S
+        session = self._session
+        until_s = clock.running_s() + self._spec.timeout_s + SLACK_S
         session.segment.enter(Phase.WAITING)
         machine = session.machine
         while self._is_held and clock.running_s() < until_s:

@@ -128,7 +128,8 @@ class Faults:
         session = self._session
         if not session.live:
             return []
-        rank, step = session.rank, session.machine.step_count
+        rank = session.rank
+        step = session.machine.step_count
         recovery_plan = session.machine.recovery_plan
         if at_target and recovery_plan is not None and recovery_plan.target is not None:
             step = recovery_plan.target

@@ -31,7 +31,8 @@ class PartWriter:
 
     def __init__(self, session: Session, phase: Phase) -> None:
         self._phase = phase
-        self._session, self._control = session, session.checkpoints
+        self._session = session
+        self._control = session.checkpoints
         self._writer = BackgroundWriter()
         self._deadline_s = 0.0  # of the running write
         self._copies = False  # whether the running write reads a copy of the tensors
@@ -40,7 +41,9 @@ class PartWriter:
     @overhead.UNCOUNTED
     def save(self, stage: Stage) -> None:
         """Start the save that is due, and block if the job stops after it. A failure is reported, not raised."""
-        session, control, rank = self._session, self._control, self._session.rank
+        session = self._session
+        control = self._control
+        rank = self._session.rank
         assert rank is not None
         name = control.begin(session.machine.step_count, session.machine.lineage.digest)
         with self._in_phase(self._phase):
@@ -58,7 +61,8 @@ class PartWriter:
         if self._writer.busy:  # saves must not queue up, each with a copy of the state
             raise CheckpointError("the previous checkpoint is still being written")
         part = stage(self._should_copy)
-        staged_s, copies = time.monotonic(), self._copies
+        staged_s = time.monotonic()
+        copies = self._copies
         self._deadline_s = deadline_s = clock.running_s() + control.timeout_s
 
         def report(size_bytes: int, error: str) -> None:
@@ -96,7 +100,8 @@ class PartWriter:
 
     @contextlib.contextmanager
     def _in_phase(self, phase: Phase) -> Iterator[None]:
-        segment, before = self._session.segment, self._session.segment.phase
+        segment = self._session.segment
+        before = self._session.segment.phase
         segment.enter(phase)
         try:
             yield

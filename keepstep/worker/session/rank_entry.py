@@ -27,11 +27,13 @@ def _import_main(words: list[str]) -> None:
     if words[0] == "-m":
         spec = importlib.util.find_spec(words[1])
         assert spec is not None and spec.origin is not None
-        module, sys.argv = importlib.util.module_from_spec(spec), [spec.origin, *words[2:]]
+        module = importlib.util.module_from_spec(spec)
+        sys.argv = [spec.origin, *words[2:]]
         if spec.name.endswith("__main__"):  # multiprocessing skips these, which often lack a guard
             return
     else:
-        module, sys.argv = ModuleType(_CHILD_MAIN), words
+        module = ModuleType(_CHILD_MAIN)
+        sys.argv = words
     vars(module).update(__name__=_CHILD_MAIN, __file__=sys.argv[0])
     sys.modules["__main__"] = sys.modules[_CHILD_MAIN] = module
     exec(compile(Path(sys.argv[0]).read_bytes(), sys.argv[0], "exec", dont_inherit=True), vars(module))

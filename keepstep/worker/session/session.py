@@ -61,7 +61,7 @@ from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.transport.client import MirrorClient
 from keepstep.worker.process.connections.agent_client import AgentClient, Identity
 from keepstep.worker.process.connections.peer_client import PeerDirectory
-from keepstep.worker.process.cuda_graphs import tolerate_graph_capture
+from keepstep.worker.process.cuda_graphs import is_capturing, tolerate_graph_capture
 from keepstep.worker.process.errors.error_classifier import shorten_error
 from keepstep.worker.process.errors.error_origin import at_script_line
 from keepstep.worker.process.errors.storage_errors import storage_error
@@ -84,12 +84,12 @@ def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
         return None
 
 
-def _is_capturing_graph(device: torch.device) -> bool:
+def _is_capturing_on(device: torch.device) -> bool:
     """Return whether this thread is capturing a CUDA graph, which a query of the device would invalidate."""
     try:
         with torch.cuda.device(device):
-            return torch.cuda.is_current_stream_capturing()
-    except RuntimeError:
+            return is_capturing()
+    except RuntimeError:  # the GPU has failed, which the caller's query reports
         return False
 
 
@@ -226,6 +226,8 @@ class Session:
 
     def describe(self) -> str:
         """Return this worker's identity and position, for log lines and errors."""
+        if self.machine.generation is None:  # it is starting, idle or warming up
+            return f"job {self.identity.job}, worker {self.worker}"
         return (
             f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, "
             f"generation {self.generation_number}, step {self.machine.step_count}"
@@ -259,7 +261,7 @@ class Session:
         fabric = self.fabric
         if not isinstance(fabric, NcclFabric) or fabric.device.index is None or self.groups.forked:
             return
-        if torch.cuda.is_initialized() and not _is_capturing_graph(fabric.device):
+        if torch.cuda.is_initialized() and not _is_capturing_on(fabric.device):
             tolerate_graph_capture()
             fabric.check_device()
 

@@ -52,7 +52,8 @@ def announced(session: Session, sources: Sequence[int]) -> list[int]:
 
 def await_request(session: Session, target: int) -> None:
     """Wait until `target` has called `fetch` or `decline`. Raises TimeoutError."""
-    store, limit_s = session.store, _limit_s(session)
+    store = session.store
+    limit_s = _limit_s(session)
     assert store is not None
     deadline_s = clock.running_s() + limit_s
     # A blocking request would lock the script's thread out of the store.
@@ -70,7 +71,8 @@ def answer(
     buffers: Sequence[Buffer],
 ) -> None:
     """Wait for the request of `target`, and send what it asks of this source."""
-    store, on_device = session.store, _on_device(buffers)
+    store = session.store
+    on_device = _on_device(buffers)
     assert store is not None
     request = json.loads(store.get_within(f"device/{target}/request", _limit_s(session)))
     if request["source"] == session.worker:
@@ -104,7 +106,8 @@ def fetch(
     buffers: Sequence[Buffer],
 ) -> set[int]:
     """Fill the buffers that are on a GPU at both ends, and return their indices. TCP must deliver the rest."""
-    store, target = session.store, session.worker
+    store = session.store
+    target = session.worker
     assert store is not None
     on_device = _on_device(buffers)
     source = sources[target % len(sources)] if sources and on_device else None

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 _REQUESTS_IN_FLIGHT = 8
 _NEWEST_ATTEMPTS = 5
-_LOOKUP_ATTEMPTS, _LOOKUP_PAUSE_S = 3, 0.5
+_LOOKUP_ATTEMPTS = 3
+_LOOKUP_PAUSE_S = 0.5
 
 
 def retry_lookup(fetch: Callable[[], Fetched]) -> Fetched:

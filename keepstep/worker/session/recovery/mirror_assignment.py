@@ -68,12 +68,14 @@ class MirrorAssignment:
         """
         session = self._session
         with session.lock:
-            generation, rank = session.machine.generation, session.rank
+            generation = session.machine.generation
+            rank = session.rank
             if generation is not None and rank is not None and session.live:
                 writes = session.worker in generation.ranks and (session.machine.has_state or self.node)
                 node = session.directory.mirror_node(rank) if writes else ""
                 if node or self.node:
-                    self._rank, self.node = rank, node
+                    self._rank = rank
+                    self.node = node
                     self.mirror.assign(node, rank, generation.number)
             session.lock.notify_all()
 
@@ -97,7 +99,8 @@ class MirrorAssignment:
         session = self._session
         if self._is_required or session.rank is None:
             return
-        self._is_required, self._rank = True, session.rank
+        self._is_required = True
+        self._rank = session.rank
         self._report(self.mirror.coverage)
         with session.lock:
             clock.wait_for(session.lock, lambda: self.node or session.needs_recovery, DECISION_WAIT_S)

@@ -48,7 +48,8 @@ class MirrorLookup:
         Args:
             replicas: The ranks whose stash to look for if this rank has no mirror. It is stored under the lowest.
         """
-        session, rank = self._session, self._session.rank
+        session = self._session
+        rank = self._session.rank
         self.close()
         if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
             self._look_up(rank)
@@ -65,7 +66,8 @@ class MirrorLookup:
 
     def earlier_steps(self) -> tuple[Lineage, ...]:
         """Return the lineages before its own that this worker's mirror has acknowledged."""
-        own, step = self._assignment, self._session.machine.step_count
+        own = self._assignment
+        step = self._session.machine.step_count
         if own is None or not own.node:
             return ()
         return tuple(
@@ -102,7 +104,9 @@ class MirrorLookup:
 
     def close(self) -> None:
         """Close all connections, which aborts a rebuild. Thread-safe."""
-        readers, self._readers, self._found = self._readers, [], {}
+        readers = self._readers
+        self._readers = []
+        self._found = {}
         for reader in readers:
             reader.close()
 

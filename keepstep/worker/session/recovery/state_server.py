@@ -18,5 +18,6 @@ def start_state_server(
     """Listen on the node's advertised address. See `StateServer` for the callbacks. Raises OSError."""
     files = TlsFiles.from_environment()
     tls = None if files is None else files.server()
-    host, token = session.link.welcome.advertise, session.identity.token
+    host = session.link.welcome.advertise
+    token = session.identity.token
     return StateServer(host, token, tls=tls, on_note=on_note, on_chunk=on_chunk)

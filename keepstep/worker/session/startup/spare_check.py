@@ -50,7 +50,8 @@ def check_device(device: torch.device) -> CheckResult:
         free_bytes = 0 if problem else _free_bytes(device)
     except Exception as error:  # any error from a broken device is the result
         first = (str(error).splitlines() or [""])[0]
-        problem, free_bytes = f"{type(error).__name__}: {first[:300]}", 0
+        problem = f"{type(error).__name__}: {first[:300]}"
+        free_bytes = 0
     return CheckResult(problem, free_bytes, time.monotonic() - started_s)
 
 

@@ -162,7 +162,8 @@ class RankWaiter:
         lost_s = time.monotonic()
         while (rank := self._listen(while_idle)) is None:
             if self._welcomed:
-                self._welcomed, lost_s = False, time.monotonic()
+                self._welcomed = False
+                lost_s = time.monotonic()
             if time.monotonic() - lost_s > self._orphan_timeout_s:
                 self._exit(f"no agent for {self._orphan_timeout_s:.0f} s", EXIT_ORPHANED)
             time.sleep(RECONNECT_S)
@@ -177,7 +178,9 @@ class RankWaiter:
             while (frame := framing.recv_frame(agent)) is not None:
                 match codec.decode(frame):
                     case Welcome(orphan_timeout_s=timeout_s) as welcome:
-                        self.welcome, self._welcomed, self._orphan_timeout_s = welcome, True, timeout_s
+                        self.welcome = welcome
+                        self._welcomed = True
+                        self._orphan_timeout_s = timeout_s
                         idle = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
                         framing.send_frame(agent, codec.encode(idle))
                         agent.settimeout(None)

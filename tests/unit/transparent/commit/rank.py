@@ -12,7 +12,7 @@ from keepstep.core.types import Generation, Vote
 from keepstep.core.worker import events
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import count_votes
-from keepstep.transparent import backward_loss, step_values, unprotected
+from keepstep.transparent import backward_loss, library_limits, step_values, unprotected
 from keepstep.transparent.capture import Captured
 from keepstep.transparent.commit import coordinator, reporting, snapshots
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
@@ -130,6 +130,9 @@ class Rank:
         monkeypatch.setattr(backward_loss, "recorder", parts.losses)
         monkeypatch.setattr(step_values, "recorder", parts.values)
         monkeypatch.setattr(unprotected, "remove_hooks", parts.remove_hooks)
+        # These depend on the libraries that other tests have loaded.
+        monkeypatch.setattr(library_limits, "why_unverified", lambda: None)
+        monkeypatch.setattr(library_limits, "why_restore_is_unverified", lambda: None)
 
     def _capture(self, point, step, device_wait) -> Captured:
         device_wait.finish_within_capture()
