@@ -296,11 +296,5 @@ def _signal(pids: Iterable[int], number: int) -> None:
 
 
 def _marked_pids(mark: str) -> list[int]:
-    """Return the processes that were started with this marker, excluding zombies."""
-    found = []
-    for pid in procfs.pids():
-        if procfs.environment(pid).get("KEEPSTEP_PAGE") == mark:
-            stat = procfs.stat(pid)
-            if stat is not None and stat.state not in "ZX":
-                found.append(pid)
-    return found
+    """Return the processes that were started with this marker. A zombie has no environment."""
+    return [pid for pid, variables in procfs.environments() if variables.get("KEEPSTEP_PAGE") == mark]

@@ -121,10 +121,11 @@ def remove(folder: Path) -> None:
 
 def users_of(segment_dir: Path) -> list[int]:
     """Return the workers with a segment in this directory and all their descendants."""
-    within = f"{segment_dir}/"
-    return [
-        pid for pid in procfs.pids() if procfs.environment(pid).get("KEEPSTEP_PAGE", "").startswith(within)
-    ]
+    return [pid for pid, variables in procfs.environments() if _uses(segment_dir, variables)]
+
+
+def _uses(segment_dir: Path, variables: Mapping[str, str]) -> bool:
+    return variables.get("KEEPSTEP_PAGE", "").startswith(f"{segment_dir}/")
 
 
 def kill_users_of(segment_dir: Path) -> bool:
@@ -148,8 +149,9 @@ def kill_orphans(segment_dir: Path, living: Mapping[int, int]) -> int:
     """
     found = [
         pid
-        for pid in users_of(segment_dir)
-        if procfs.environment(pid).get("KEEPSTEP_WORKER", "") not in map(str, living)
+        for pid, variables in procfs.environments()
+        if _uses(segment_dir, variables)
+        and variables.get("KEEPSTEP_WORKER", "") not in map(str, living)
         and ((stat := procfs.stat(pid)) is None or stat.session not in living.values())
     ]
     for pid in found:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Container
+import time
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 
+EXEC_WAIT_S = 1.0  # for all the processes of one search
 _PF_EXITING = 0x4
 _READ_CALL = {"x86_64": b"0", "aarch64": b"63", "ppc64le": b"3"}.get(os.uname().machine)
 
@@ -104,6 +106,23 @@ def environment(pid: int) -> dict[str, str]:
     block = read(pid, "environ", 1 << 20) or b""
     pairs = (item.partition(b"=") for item in block.split(b"\0") if b"=" in item)
     return {os.fsdecode(name): os.fsdecode(value) for name, _, value in pairs}
+
+
+def environments() -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield each process with its environment. Wait for those in execve(2), which show none."""
+    until_s = time.monotonic() + EXEC_WAIT_S
+    for pid in pids():
+        while not (found := environment(pid)) and time.monotonic() < until_s and was_loading_program(pid):
+            time.sleep(0.001)
+        yield pid, found
+
+
+def was_loading_program(pid: int) -> bool:
+    """Return whether an environment has just read as empty only because of execve(2), which is slow on shared storage."""
+    # Leave other users' processes alone, because `stat` may block. Session 0 is that of the kernel's threads.
+    if read(pid, "environ", 1) is None or (found := stat(pid)) is None or found.ending or not found.session:
+        return False
+    return not found.has_program or bool(environment(pid))
 
 
 def pids() -> list[int]:

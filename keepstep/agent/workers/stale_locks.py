@@ -72,15 +72,9 @@ def _kill_session(leader: int, segment_dir: Path) -> bool:
             may_have_members = True
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        elif not environment and _was_loading_program(pid):
+        elif not environment and procfs.was_loading_program(pid):
             may_have_members = True
     return may_have_members
-
-
-def _was_loading_program(pid: int) -> bool:
-    """Return whether an environment has just read as empty only because of execve(2), which is slow on shared storage."""
-    found = procfs.stat(pid)
-    return found is not None and (not found.has_program or bool(procfs.environment(pid)))
 
 
 def _remove_lock(note: Path) -> None:

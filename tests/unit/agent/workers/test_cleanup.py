@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent.workers import cleanup
+from keepstep.agent.workers import cleanup, procfs
 from keepstep.worker.process.loader_processes import configure_multiprocessing
 
 
@@ -163,3 +163,28 @@ def test_directory_that_is_adopted_during_the_scan_stays(tmp_dirs: Path, monkeyp
     rewrite_owner(segments, pid=dead_pid())
     monkeypatch.setattr(cleanup, "users_of", lambda folder: cleanup.own(folder) or [])
     assert cleanup.remove_stale() == [] and segments.exists()
+
+
+@pytest.mark.slow
+def test_process_is_recognized_while_it_loads_programs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = tmp_path / "again.sh"
+    script.write_text('exec /bin/sh "$0"')
+    variables = {"KEEPSTEP_PAGE": f"{tmp_path}/page", "KEEPSTEP_WORKER": "7"}
+    with subprocess.Popen(["/bin/sh", script], env=variables, start_new_session=True) as child:
+        monkeypatch.setattr(procfs, "pids", lambda: [child.pid])
+        monkeypatch.setattr(procfs, "EXEC_WAIT_S", 60.0)
+        try:
+            for _ in range(1000):
+                assert cleanup.users_of(tmp_path) == [child.pid]
+                assert cleanup.kill_orphans(tmp_path, {7: os.getpid()}) == 0
+        finally:
+            child.kill()
+
+
+def test_search_gives_up_on_a_program_that_never_loads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(procfs, "EXEC_WAIT_S", 0.01)
+    monkeypatch.setattr(procfs, "environment", lambda pid: {})
+    monkeypatch.setattr(procfs, "was_loading_program", lambda pid: True)
+    assert dict(procfs.environments())[os.getpid()] == {}
