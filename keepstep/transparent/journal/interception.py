@@ -44,14 +44,15 @@ from keepstep.transparent.sandbox.originals import posix
 from keepstep.worker.process.forked_children import ThreadLocal
 from keepstep.worker.process.inputs.setup_recorder import WRITE_FLAGS
 
-# Bytecode and locks do not depend on how often they are written, and trackers continue their own files.
+# Bytecode does not depend on how often it is written, and trackers continue their own files.
 # Users keep output in folders such as `.cache` and `wandb` too, so a folder's name is not enough.
 _IGNORED = re.compile(
-    r"/__pycache__(/[^/]*\.(pyc|nb[ci])[^/]*)?$|\.lock$|\.tfevents\.[^/]*$|/joblib_memmapping_folder_"
+    r"/__pycache__(/[^/]*\.(pyc|nb[ci])[^/]*)?$|\.tfevents\.[^/]*$|/joblib_memmapping_folder_"
     r"|/wandb/(.*/)?(debug[^/]*\.log|[^/]*\.wandb)$"
 )
 _RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
 _MAX_COMMAND_CHARS = 200
+_MAX_LOCK_BYTES = 256
 _NAMING = CREATIONS | {Effect.WRITE, Effect.RENAME}
 
 
@@ -565,6 +566,11 @@ def covers(path: str) -> bool:
     """Whether changes of the file at a canonical path are journaled."""
     if _IGNORED.search(path) or places.is_shared_with_job(path):
         return False
+    # Other processes wait for a lock, so a replacement must really take it. A lock holds at most its owner's name.
+    if path.endswith(".lock"):
+        found = paths.status(path)
+        if found is None or not stat.S_ISREG(found.st_mode) or found.st_size <= _MAX_LOCK_BYTES:
+            return False
     return not ("/wandb/" in f"{path}/" and _is_called_by_wandb())
 
 

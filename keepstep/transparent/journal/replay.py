@@ -82,7 +82,8 @@ class FileReplay:
             for operation in done
             if operation.effect in NEED_PATH and paths.status(operation.path) is None
         }
-        self._own: set[str] = set()  # what only this process has created
+        # What only this process has created, and whether it has used `tempfile` for that.
+        self._own: dict[str, bool] = {}
         self._copies: dict[tuple[FileOperation | None, str], str] = {}  # by the destroyer and path of a fate
         self._scratch = ""
         self._numbers = itertools.count()
@@ -227,11 +228,14 @@ class FileReplay:
             return self._take(effect, path, target) is not None
         if (exposed := self._exposed) and (effect, path) == (exposed.effect, exposed.path):
             self._exposed = None
-            is_probe = effect is Effect.MKDIR and _script_expects_existing_file()
-            if not is_probe and self._take(effect, path, target) is not None:
-                return True
+            if self._take(effect, path, target) is not None:
+                if effect is not Effect.MKDIR or not _script_expects_existing_file():
+                    return True
+                self._report(
+                    f"the replacement finds {path}, which the lost rank has made since its last step"
+                )
         fate = self._past.fate(path)
-        is_own = not self._own.isdisjoint(lineage(path)) or (None, path) in self._copies
+        is_own = not self._own.keys().isdisjoint(lineage(path)) or (None, path) in self._copies
         exists = fate.state is not None or (None, path) in self._copies
         if effect is Effect.MKDIR and path in self._markers and self._take(effect, path, target):
             return True
@@ -254,7 +258,7 @@ class FileReplay:
         """Handle an operation that the lost rank did not make. Returns False if it can really happen."""
         path, effect = operation.path, operation.effect
         if effect in CREATIONS and not fate.affected:
-            self._own.add(path)
+            self._own[path] = _is_called_by_tempfile()
             return False
         overtaken = fate.affected or (effect is Effect.RENAME and self._past.fate(operation.target).affected)
         if overtaken or (path in self._markers and not is_own):
@@ -275,7 +279,7 @@ class FileReplay:
             operation = self._take(effect, path, "")
         if operation is None and not fate.affected and not self._is_gone(os.path.dirname(path)):
             if fate.state is None:
-                self._own.add(path)
+                self._own[path] = _is_called_by_tempfile()
             return None
         fate, flags = self._past.fate(path), flags & ~os.O_EXCL
         is_there = fate.destroyer is None and paths.status(fate.path) is not None
@@ -338,15 +342,32 @@ class FileReplay:
         """Whether the files would differ without an operation. Temporary files and log records do not count."""
         if operation.error or operation.effect is Effect.LOG or operation.path in self._markers:
             return False
-        if any(path in self._created and is_temporary(path) for path in lineage(operation.victim)):
+        is_new = not self._created.isdisjoint(lineage(operation.path))
+        if is_new and any(map(self._was_temporary, lineage(operation.victim))):
             return False
         if operation.effect is Effect.RENAME:
             return True
         # Users keep output under such names too, so the files in the directory still count.
         if operation.effect is Effect.MKDIR and is_cache(operation.path, of_tool=True):
             return False
-        is_new = not self._created.isdisjoint(lineage(operation.path))
         return operation.effect is not Effect.UPDATE and (not is_new or bool(paths.status(operation.path)))
+
+    def _was_temporary(self, path: str) -> bool:
+        """Whether the lost rank has created a file that was not meant to stay. Its name alone does not show that."""
+        if path not in self._created or not is_temporary(path):
+            return False
+        folder = os.path.dirname(path)
+        if paths.status(path) is None or folder == os.path.realpath(tempfile.gettempdir()):
+            return True
+        # The kill has left it behind. This process has run the same code to its end, with another random name.
+        counterparts = [
+            own for own in self._own.copy() if os.path.dirname(own) == folder and is_temporary(own)
+        ]
+        return bool(counterparts) and all(self._own[own] or paths.status(own) is None for own in counterparts)
+
+
+def _is_called_by_tempfile() -> bool:
+    return any(frame.f_globals is vars(tempfile) for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def is_temporary(path: str) -> bool:
@@ -456,7 +477,7 @@ def _may_be_signal(operation: FileOperation) -> bool:
 
 
 def _script_expects_existing_file() -> bool:
-    """Whether the calling function of the script names the exception that `mkdir` would raise."""
+    """Guess whether the script handles a failure of `mkdir`, from the exceptions that its function names."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package != "keepstep" and package not in sys.stdlib_module_names:

@@ -95,6 +95,27 @@ def removed_temporary_file():
     last_to_previous()
 
 
+def temporary_name_with_the_pid():
+    save(f"tmp-{os.getpid()}")
+    os.replace(f"tmp-{os.getpid()}", "last.pt")
+
+
+def temporary_directory_that_outlasts_the_step():
+    save(tempfile.mkdtemp(dir=".") + "/tmp.bin")
+
+
+def lock_with_its_owner():
+    descriptor = os.open("tmp.lock", os.O_RDWR | os.O_CREAT)
+    os.write(descriptor, b"%d" % os.getpid())
+    os.close(descriptor)
+    last_to_previous()
+
+
+def data_named_like_a_lock():
+    with open("rows.lock", "a") as file:
+        file.write("row\n")
+
+
 def early_references(rename=os.rename, open_file=open):
     rename("last.pt", "previous.pt")
     with open_file("old.csv", "a") as file:
@@ -305,6 +326,23 @@ def consumed_signal():
         crash()
 
 
+def signal_named_like_a_cache():
+    with contextlib.suppress(OSError):
+        os.mkdir(".cache")
+        crash()
+
+
+def other_name_that_looks_temporary():
+    save(f"samples-temp0.7-{os.environ['WORKER']}.txt")
+    temporary_name()
+
+
+def other_file_moved_to_a_temporary_name():
+    if os.environ["WORKER"] == "0":
+        os.rename("last.pt", "last.tmp")
+        os.remove("last.tmp")
+
+
 def other_operations():
     os.remove("step-1.pt" if os.environ.get("WORKER") == "0" else "step-2.pt")
 
@@ -336,7 +374,7 @@ def prepare(folder):
     os.makedirs(f"{folder}/out/checkpoint-1")
     os.makedirs(f"{folder}/out/checkpoint-2")
     os.chdir(folder)
-    names = ["last.pt", "step-1.pt", "step-2.pt", "step-3.pt", "old.csv"]
+    names = ["last.pt", "step-1.pt", "step-2.pt", "step-3.pt", "old.csv", "rows.lock"]
     names += ["out/checkpoint-1/model.bin", "out/checkpoint-2/model.bin"]
     for name in names:
         save(name, name)
@@ -345,6 +383,7 @@ def prepare(folder):
     Path("history.json").write_text("[0]")
     Path("large.pt").write_text("x" * (operations.MAX_KEPT_FILE_BYTES + 1))
     Path("signal").touch()
+    Path("tmp.lock").touch()
     os.symlink("step-3.pt", "latest")
 
 
@@ -426,12 +465,12 @@ def main(folder, name):
     for first in itertools.count():
         # In two runs of three, the second worker is killed too: before or after the place of the first.
         kills = [first, *{1: [first // 2], 2: [first + 3]}.get(first % 3, [])]
-        if segment in (marker, consumed_signal):  # they kill their own workers
+        if segment in (marker, consumed_signal, signal_named_like_a_cache):  # they kill their own workers
             kills = [None]
         killed, outcome, reasons = run(segment, next(bases), kills)
         differs = outcome != expected and [outcome[0], sorted(outcome[1].items() ^ expected[1].items())]
         found.append({"kills": kills, "differs": differs, "reasons": reasons})
-        if killed < 1 or (first > 1 and segment in (marker, consumed_signal)):
+        if killed < 1 or (first > 1 and segment in (marker, consumed_signal, signal_named_like_a_cache)):
             break
     print(json.dumps(found))
 

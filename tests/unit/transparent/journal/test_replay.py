@@ -33,7 +33,8 @@ def runs_of(name, folder):
         *("rewritten_history", "appended_rows", "log_records", "marker", "named_after_the_time"),
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
         *("removed_temporary_file", "early_references", "paths_in_buffers", "sql_trace"),
-        *("output_under_names_of_tools", "first_import"),
+        *("output_under_names_of_tools", "first_import", "lock_with_its_owner", "data_named_like_a_lock"),
+        *("temporary_name_with_the_pid", "temporary_directory_that_outlasts_the_step"),
     ],
 )
 def test_effects_happen_once(tmp_path, segment):
@@ -46,6 +47,9 @@ def test_effects_happen_once(tmp_path, segment):
         ("other_operations", "step-1.pt` since its last step, unlike the replacement"),
         ("other_name_in_a_cache", "step-0.pt` since its last step"),
         ("consumed_signal", "signal` since its last step"),
+        ("signal_named_like_a_cache", ".cache, which the lost rank has made"),
+        ("other_name_that_looks_temporary", "samples-temp0.7-0.txt` since its last step"),
+        ("other_file_moved_to_a_temporary_name", "last.tmp` since its last step"),
         ("changed_in_place", "last.pt in place"),
         ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
         ("sql_virtual_table", "runs.db may be repeated or lost"),
