@@ -6,7 +6,6 @@ torch.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import functools
 import hashlib
@@ -15,7 +14,6 @@ import os
 import platform
 import re
 import sys
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import asdict, dataclass, field, replace
 from types import ModuleType
@@ -25,6 +23,7 @@ from keepstep.transparent.changes.sources import SourceEdit
 from keepstep.transparent.problems import list_reasons
 from keepstep.transparent.process.launch import Invocation
 from keepstep.transparent.sandbox.inputs.locations import is_secret
+from keepstep.transparent.sandbox.inputs.record import pack, unpack
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process.inputs import setup_inputs
 
@@ -119,7 +118,7 @@ class IdentityObserver:
             path = os.path.realpath(path).removeprefix(self._root + os.sep)
             self._sources.setdefault(path, _digest(text))
             if keeps_text:
-                self._texts.setdefault(module, [path, base64.b64encode(zlib.compress(text, 1)).decode()])
+                self._texts.setdefault(module, [path, pack(text)])
 
     def identity(self, inputs: bytes = b"") -> ScriptIdentity:
         """Return the identity so far."""
@@ -193,7 +192,7 @@ class IdentityObserver:
                 return IdentityChange(f"{difference}, and it may read its own name", CODE)
             return None
         for name, packed in saved.texts.values():
-            if name == saved.entry and _shares_half_of_lines(_unpacked(packed), text):
+            if name == saved.entry and _shares_half_of_lines(unpack(packed), text):
                 return IdentityChange(difference, CODE)
         return IdentityChange(difference)
 
@@ -275,7 +274,7 @@ def newly_named_files(saved: ScriptIdentity, script: str) -> list[str]:
 
     A launcher that generates the script passes its settings in such a file, in place of arguments.
     """
-    old = next((_unpacked(packed) for name, packed in saved.texts.values() if name == saved.entry), None)
+    old = next((unpack(packed) for name, packed in saved.texts.values() if name == saved.entry), None)
     if old is None:
         return []
     quoted = re.compile(b"['\"](" + re.escape(os.fsencode(os.path.dirname(script))) + b"/[^/'\"]+)['\"]")
@@ -322,11 +321,7 @@ def _digest(text: bytes) -> str:
 
 @functools.cache
 def _edit(path: str, packed: str, new: bytes) -> SourceEdit:
-    return SourceEdit(path, _unpacked(packed), new)
-
-
-def _unpacked(packed: str) -> bytes:
-    return zlib.decompress(base64.b64decode(packed))
+    return SourceEdit(path, unpack(packed), new)
 
 
 def _shares_half_of_lines(old: bytes, new: bytes) -> bool:

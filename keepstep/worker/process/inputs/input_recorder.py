@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from types import FrameType, ModuleType
 from typing import Any
 
-from keepstep.core.state.launch import MODEL_AWARE, RECORD_INPUTS_VARIABLE
+from keepstep.core.state.launch import MODEL_AWARE, RECORD_INPUTS_VARIABLE, TRANSPARENT
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.inputs.placement_variables import PLACEMENT_NAME
@@ -181,6 +181,8 @@ class InputRecorder(SetupListener):
                 self._report_limit(name)
             elif (digest := self._digest(descriptor)) is not None:
                 self._files[name] = digest
+        elif mode.chosen() == TRANSPARENT or name in self._other_files:
+            return
         # Model-aware mode lets code change freely.
         elif is_users and not name.endswith(".py") and len(self._other_files) <= MAX_FILES:
             is_secret = setup_inputs.is_in_secrets(name, self._directory)

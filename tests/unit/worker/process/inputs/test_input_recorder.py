@@ -11,10 +11,10 @@ import pytest
 import torch
 import yaml
 
-from keepstep.core.state.launch import MODEL_AWARE
+from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.patching.patches import Patches
 from keepstep.worker.process import mode
-from keepstep.worker.process.inputs import input_recorder
+from keepstep.worker.process.inputs import input_recorder, setup_inputs
 from keepstep.worker.process.inputs.input_recorder import InputRecorder
 from keepstep.worker.process.inputs.setup_inputs import SetupInputs, argument_changes, conceal_arguments
 
@@ -78,6 +78,16 @@ def test_outputs_and_files_of_libraries_are_no_inputs():
         now = record(setup, "results.json")
         assert not saved.changes(now)
         saved = saved.after_resume(now, applied=True)
+
+
+@pytest.mark.parametrize(("chosen", "expected_count"), [(MODEL_AWARE, 1), (TRANSPARENT, 0)])
+def test_data_file_is_hashed_only_for_a_digest_that_is_kept(monkeypatch, chosen, expected_count):
+    hashed = []
+    monkeypatch.setattr(mode, "_chosen", chosen)
+    monkeypatch.setattr(setup_inputs, "digest_of_file", lambda descriptor: hashed.append(descriptor) or "1")
+    write("1", "labels.txt")
+    record(lambda: [Path("labels.txt").read_text() for _ in range(3)])
+    assert len(hashed) == expected_count
 
 
 def test_model_aware_resume_names_files_that_were_not_taken_for_configuration(monkeypatch):
