@@ -36,9 +36,8 @@ _CONTAINERS = {
 }
 _MAX_DEPTH = 3
 
-States = dict[
-    int, dict[str, Any]
-]  # groups and schedulers' attributes, by the `id()` of the warm-up's own dict
+# Groups and schedulers' attributes, by the `id()` of the warm-up's own dict.
+States = dict[int, dict[str, Any]]
 
 
 def replay_schedules(merge: HeapMerge, versions: HeapVersions, causes: SetupCauses, edited: set[str]) -> None:

@@ -30,9 +30,8 @@ from keepstep.transparent.sandbox.inputs.start_checkpoints import (
 from keepstep.transparent.sandbox.originals import files, posix
 
 MAX_COPIED_BYTES = 256 << 20
-SAME_SAVE_NS = (
-    300 * 10**9
-)  # the files of one save, such as `last.pt` and `best.pt`, are at most this far apart
+# The files of one save, such as `last.pt` and `best.pt`, are at most this far apart.
+SAME_SAVE_NS = 300 * 10**9
 _REMOVING_COMMAND = re.compile(r"(^|[\s;&|(/'\"])(rm|mv)[\s'\"]")
 
 

@@ -89,9 +89,8 @@ class SetupLookups(FileListener):
             self._patches.function(os, name, self._list)
 
     def _list(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with contextlib.suppress(
-            OSError, TypeError
-        ):  # a descriptor, or an error that the call itself reports
+        # The argument may be a descriptor. The call itself reports any other error.
+        with contextlib.suppress(OSError, TypeError):
             path = os.path.abspath(os.fsdecode(args[0] if args else kwargs.get("path", ".")))
             if not f"{path}/".startswith(("/proc/", "/sys/", *library_folders())):
                 self._note(path, _Use.LISTED)

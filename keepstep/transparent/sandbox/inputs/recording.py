@@ -34,9 +34,8 @@ from keepstep.worker.process.inputs.setup_inputs import recorded_name
 # Of packed contents. Data has a limit of its own, so that it cannot displace code. A record must fit into a message.
 MAX_CODE_BYTES = 6 << 20
 MAX_DATA_BYTES = 2 << 20
-MAX_FILES = (
-    2000  # each of small data files, of large ones, of code and configuration, and of system and cache files
-)
+# Each of small data files, of large ones, of code and configuration, and of system and cache files.
+MAX_FILES = 2000
 # All ranks may examine the same large files on a file server, so each reads little of them.
 MAX_HASHED_BYTES = 64 << 20
 MAX_WELL_SAMPLED_FILES = 64
