@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import logging
 import os
 import signal
@@ -48,7 +47,7 @@ from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.limits import open_files_warning
 from keepstep.agent.workers.log_files import log_path
 from keepstep.agent.workers.log_storage import LogStorage
-from keepstep.agent.workers.machine_errors import DISK_ERRNO, machine_error_in
+from keepstep.agent.workers.machine_errors import machine_error_in
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs, repeat_if_removed
@@ -61,6 +60,7 @@ from keepstep.core.events import Event, StorageFailed, UsageRejected, WorkerExit
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.inputs.storage_errnos import STORAGE_ERRNOS, TRANSIENT_ERRNOS
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.event_loop import result_within
 from keepstep.wire.identity import process_instance
@@ -251,7 +251,7 @@ class Agent:
             )
         except OSError as error:
             # The directory is also made with each log, so an outage or a full disk may pass.
-            if not self.joined and (error.errno not in DISK_ERRNO or error.errno == errno.EROFS):
+            if not self.joined and error.errno not in TRANSIENT_ERRNOS:
                 raise RunDirectory(self._config.run_dir).unwritable(error.strerror) from None
         try:
             path = await asyncio.to_thread(self._dirs.make_sockets) / SOCKET_NAME
@@ -493,7 +493,7 @@ class Agent:
     def _report_failed_start(self, worker: int, error: UsageError | OSError) -> None:
         if (
             isinstance(error, OSError)
-            and error.errno in DISK_ERRNO
+            and error.errno in STORAGE_ERRNOS
             and self._announcements.newest is not None
         ):
             self._controller.send(StorageFailed(worker=worker, summary=str(error)))

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
 from pathlib import Path
 
 from keepstep.agent.workers.log_files import tail
+from keepstep.inputs.storage_errnos import FULL_ERRNOS, outage_pattern
 
 TAIL_BYTES = 8192
-DISK_ERRNO = (
-    *(errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ESTALE, errno.ENOTCONN),
-    *(errno.ENOSPC, errno.EDQUOT, errno.EROFS),
-)
 _MACHINE_ERROR = re.compile(
     "|".join(
         [
-            *(re.escape(os.strerror(number)) for number in DISK_ERRNO),
-            r"No such device\b",
+            outage_pattern(*FULL_ERRNOS, errno.EROFS, errno.ENOTCONN).pattern,
             r"file write failed",  # torch.save hides the error's number
             # These three are mistakes of the script.
             r"(CUDA|HIP) error(?!: (out of memory|device-side assert|invalid device ordinal))",

@@ -18,7 +18,7 @@ from pathlib import Path
 from keepstep.config.addresses import Endpoint, parse_endpoint
 from keepstep.config.auth import TOKEN_VARIABLE, check_token, read_secret
 from keepstep.errors import ProtectionError, UsageError, in_short
-from keepstep.ledger.rundir import new_token, write_private
+from keepstep.ledger.rundir import new_token, refresh_names, write_private
 from keepstep.platforms.slurm.allocation import PORTS, SlurmStep
 
 POLL_S, MAX_POLL_S = 0.1, 2.0
@@ -104,10 +104,7 @@ def free_port(preferred: int) -> int:
 
 def _read(files: Sequence[Path]) -> Invitation | None:
     for file in files:
-        # Opening a directory makes an NFS client drop its cached "no such file", which lasts up to a minute.
-        for folder in (file.parent.parent, file.parent):
-            with contextlib.suppress(OSError):
-                os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+        refresh_names(file.parent)
         if os.path.exists(file):
             address, _, token = read_secret(file, "the token file").partition(" ")
             try:

@@ -7,7 +7,6 @@ a complete file to *.json, as `keepstep health report --dir` does.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import re
 import stat
@@ -23,6 +22,7 @@ from keepstep.core.policy.health_report import parse_report
 from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import decode
+from keepstep.inputs.storage_errnos import TRANSIENT_ERRNOS
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place, one_line
 
@@ -58,7 +58,7 @@ class SpoolSource:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             os.listdir(self._folder)
         except OSError as error:
-            if error.errno not in (errno.EDQUOT, errno.ENOSPC, errno.EIO, errno.ESTALE):  # these may pass
+            if error.errno not in TRANSIENT_ERRNOS:
                 raise NotHereError(f"a directory: {self._folder}: {error.strerror}") from None
         self._cards = {card.index: card for card in cards()}
 

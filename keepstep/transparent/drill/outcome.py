@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import NoReturn
 
 from keepstep.core.events.verification import DrillOutcome
+from keepstep.inputs.storage_errnos import FULL_ERRNOS
 from keepstep.worker.process.errors.storage_errors import storage_error
 
 LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
@@ -65,7 +66,7 @@ def lacks_resources(error: BaseException | None) -> bool:
     """Return whether an exception comes from a lack of memory or disk space, which a replacement need not share."""
     return any(
         isinstance(cause, MemoryError)
-        or (isinstance(cause, OSError) and cause.errno in (errno.ENOMEM, errno.ENOSPC, errno.EDQUOT))
+        or (isinstance(cause, OSError) and cause.errno in (errno.ENOMEM, *FULL_ERRNOS))
         or (isinstance(cause, RuntimeError) and _OUT_OF_MEMORY.search(str(cause)) is not None)
         for cause in causes(error)
     )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import errno
 import io
 import os
 import re
@@ -19,11 +18,11 @@ from functools import partial
 from os import readlink  # the original, which the sandbox later replaces
 from typing import Any
 
+from keepstep.inputs.storage_errnos import FULL_ERRNOS
 from keepstep.wire.file_thread import FileThread
 
 EXIT_WAIT_S = 300.0
 TOO_SLOW = "the storage was too slow"
-_DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 #: Makes all of a worker's writes to its logs and step reports.
 log_thread = FileThread("keepstep-logs")
@@ -77,7 +76,7 @@ class _LossyFile(io.FileIO):
             while data:
                 data = data[self._write_raw(file, data) :]
         except OSError as error:
-            is_full = error.errno in _DISK_FULL
+            is_full = error.errno in FULL_ERRNOS
             if not is_full and file is not self.log:
                 raise
             self._lost_bytes += len(data)

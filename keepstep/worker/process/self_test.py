@@ -8,7 +8,6 @@ for the present job. After an error of the storage, the next worker tries again.
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import hashlib
 import os
@@ -24,12 +23,12 @@ import torch
 
 from keepstep.core.state.launch import SELF_TEST_FAILED
 from keepstep.inputs.mounts import MountGuard
+from keepstep.inputs.storage_errnos import FULL_ERRNOS, outage_pattern
 from keepstep.worker.process import torch_internals
 
 TIMEOUT_S = 240.0  # importing PyTorch from a shared file system can take minutes
 _LOCK_POLL_S = 0.1
 _MAX_REASON_CHARS = 400
-_STORAGE_ERRNO = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE)
 _RUNNING_VARIABLE = "KEEPSTEP_IN_SELF_TEST"
 # The test must not join the job around it, or take on its settings.
 _JOB_VARIABLE_PREFIXES = ("KEEPSTEP_", "SLURM_", "PET_", "TORCHELASTIC_", "MASTER_", "RANK", "WORLD_SIZE")
@@ -70,7 +69,7 @@ def _result(part: SelfTestPart) -> str | None:
         if in_job.exists():
             return in_job.read_text(encoding="utf-8") or None
         failure = _why_part_fails(part)
-        if not any(os.strerror(number) in (failure or "") for number in _STORAGE_ERRNO):
+        if not outage_pattern(*FULL_ERRNOS).search(failure or ""):
             try:
                 in_job.write_text(failure or "", encoding="utf-8")
             except OSError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import platform
 import re
@@ -31,7 +30,7 @@ from keepstep.transparent.sandbox.inputs.record import (
     stamp_of,
 )
 from keepstep.transparent.sandbox.inputs.versions import FileVersions
-from keepstep.transparent.sandbox.originals import posix
+from keepstep.worker.process.errors.storage_errors import lacks_directory
 from keepstep.worker.process.inputs.setup_inputs import holds_settings, recorded_name
 
 _INSTALLED = re.compile(r"(?P<root>(.*/)?(site|dist)-packages)/(?P<within>.*)")
@@ -189,10 +188,3 @@ class InputCheck:
         """Return how the interpreter differs from the rank's."""
         own = platform.python_version()
         return None if self.record.python in ("", own) else f"Python was {self.record.python} and is {own}"
-
-
-def lacks_directory(path: str) -> bool:
-    """Return whether the directory of a file is missing or empty."""
-    with contextlib.suppress(OSError), posix.scandir(os.path.dirname(path)) as entries:
-        return not any(entries)
-    return True

@@ -9,11 +9,12 @@ from typing import NamedTuple
 
 from keepstep.core.worker.input_policy import FileChange
 from keepstep.transparent.sandbox import paths
-from keepstep.transparent.sandbox.inputs.comparison import InputCheck, InputFinding, lacks_directory
+from keepstep.transparent.sandbox.inputs.comparison import InputCheck, InputFinding
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.locations import FileOwner, owner_of
 from keepstep.transparent.sandbox.inputs.record import KEYED, InputKind, InputRecord, decode_files, stamp_of
 from keepstep.transparent.sandbox.inputs.sharing import SharedHistories
+from keepstep.worker.process.errors.storage_errors import lacks_directory
 from keepstep.worker.process.inputs.setup_inputs import holds_settings
 
 

@@ -7,11 +7,11 @@ Scripts and libraries wrap errors, so the exceptions that led to one count too.
 
 from __future__ import annotations
 
-import errno
 import re
 from collections.abc import Iterator
 
-HARDWARE_ERRNO = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV, errno.ESTALE})
+from keepstep.inputs.storage_errnos import DEVICE_ERRNOS
+
 HARDWARE_TEXT = re.compile(r"(CUDA|\bHIP) error|(CU|HIP)BLAS_STATUS|CUDNN_STATUS|NCCL", re.I)
 # How the driver and cuBLAS describe a broken device. Whichever library calls CUDA next adds its own prefix.
 BROKEN_DEVICE_TEXT = re.compile(
@@ -103,7 +103,7 @@ def chain_of(error: BaseException) -> Iterator[BaseException]:
 
 def _describes_hardware(error: RuntimeError | OSError) -> bool:
     if isinstance(error, OSError):
-        return error.errno in HARDWARE_ERRNO
+        return error.errno in DEVICE_ERRNOS
     text = str(error)
     if OUT_OF_MEMORY_TEXT.search(text) or CAPTURE_TEXT.search(text):
         return False

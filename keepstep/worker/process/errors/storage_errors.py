@@ -5,27 +5,18 @@ Loader workers and native libraries keep only an error's text, so that is matche
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 from collections.abc import Callable
 from types import SimpleNamespace
 
 from keepstep.errors import KeepstepError
+from keepstep.inputs.storage_errnos import DEVICE_ERRNOS, outage_pattern
 from keepstep.patching.builtin_functions import unredirected
-from keepstep.worker.process.errors.error_classifier import HARDWARE_ERRNO, chain_of, unintended_cause
+from keepstep.worker.process.errors.error_classifier import chain_of, unintended_cause
 
 MAX_SUMMARY_CHARS = 500
-# How FUSE, Lustre, SMB and NFS report a lost server. Sockets have these errors too, but name no file.
-_SERVER_ERRNO = (errno.ENOTCONN, errno.ECONNABORTED, errno.ESHUTDOWN, errno.EHOSTDOWN, errno.ETIMEDOUT)
-_FAILED_TEXT = re.compile(
-    "|".join(
-        [
-            *(os.strerror(number) for number in (*HARDWARE_ERRNO, errno.ESHUTDOWN)),
-            *(f"{os.strerror(number)}: '" for number in _SERVER_ERRNO),
-        ]
-    )
-)
+_FAILED_TEXT = outage_pattern()
 _MISSING_TEXT = re.compile(r"No such file or directory|FileNotFoundError")
 _QUOTED_PATH = re.compile(r"""['"<]([^'"<>\0]+)['">]""")
 # The sandbox patches these functions.
@@ -57,7 +48,7 @@ def storage_error(error: BaseException | None, *, in_step: bool = False) -> str 
 
 def _describe(error: BaseException, *, in_step: bool) -> str | None:
     lines = f"{type(error).__name__}: {error}".strip().splitlines()
-    if isinstance(error, OSError) and error.errno in HARDWARE_ERRNO:
+    if isinstance(error, OSError) and error.errno in DEVICE_ERRNOS:
         return lines[0]
     # A loader worker's traceback ends with its error, and may quote any source line before that.
     is_from_loader = any("Traceback" in line for line in lines)
@@ -74,17 +65,16 @@ def _describe(error: BaseException, *, in_step: bool) -> str | None:
             is_lost = bool(find_lost_directory())
         else:
             # The files that loader workers read are in no record of inputs.
-            directory = os.path.dirname(quoted[1]) or "."
-            is_lost = _is_unmounted(directory) and (is_from_loader or bool(find_lost_directory()))
+            is_lost = lacks_directory(quoted[1]) and (is_from_loader or bool(find_lost_directory()))
         if is_lost:
             return line
     return None
 
 
-def _is_unmounted(directory: str) -> bool:
-    """Return whether a directory is missing or empty, like those of a file system that is not mounted."""
+def lacks_directory(path: str) -> bool:
+    """Return whether the directory of a file is missing or empty, as on a file system that is not mounted."""
     try:
-        with _unpatched.scandir(directory) as entries:
+        with _unpatched.scandir(os.path.dirname(path) or ".") as entries:
             return next(entries, None) is None
     except OSError:
         return True

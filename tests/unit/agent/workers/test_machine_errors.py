@@ -21,9 +21,11 @@ from keepstep.agent.workers.machine_errors import TAIL_BYTES, machine_error_in
         ("RuntimeError: HIP error: unspecified launch failure", "HIP error"),
         ("RuntimeError: HIP error: invalid device ordinal", ""),
         ("FileNotFoundError: [Errno 2] No such file or directory: 'a'", ""),
+        ("OSError: [Errno 112] Host is down: '/data/secret'", "Host is down"),
+        ("TimeoutError: [Errno 110] Connection timed out", ""),
         ("Stale file handle\n" + "." * TAIL_BYTES + "\nValueError: a typo", ""),
     ],
-    ids=range(9),
+    ids=range(11),
 )
 def test_only_errors_of_the_machine_are_found(tmp_path: Path, output: str, error: str) -> None:
     (tmp_path / "stderr").write_bytes(b"\xff" + output.encode())
