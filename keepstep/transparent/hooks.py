@@ -42,7 +42,6 @@ from keepstep.transparent.collectives.graphs import graph_table
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import cpython, launch
 from keepstep.transparent.restarting.service import restart_evidence
-from keepstep.transparent.snapshot.type_rules import cuda_rules
 from keepstep.transparent.takeover.warmup import Restored
 from keepstep.transparent.tensors.optim import traits, zero
 from keepstep.worker.groups.backend_names import SUPPORTED_BACKENDS, names_in, nccl_name_among
@@ -348,7 +347,6 @@ def _patch_torch(hooks: _Hooks) -> None:
     backward_loss.install()
     step_values.install()
     loaders.install(launch.applies)
-    cuda_rules.count_graph_captures()
     graph_table.install()
 
 

@@ -49,11 +49,8 @@ def check_gradients(optimizer: Optimizer, step: int) -> NanCheck:
 
 
 def _gradients(optimizer: Optimizer) -> Iterator[Tensor | None]:
-    for parameter in traits.grouped_parameters(optimizer):
-        # Megatron uses the second attribute for a gradient whose dtype differs from its parameter's.
-        for gradient in (parameter.grad, getattr(parameter, "decoupled_grad", None)):
-            if gradient is not None:
-                yield readable_values(gradient._values() if gradient.is_sparse else gradient)
+    for gradient in traits.gradients_of(traits.grouped_parameters(optimizer)):
+        yield readable_values(gradient._values() if gradient.is_sparse else gradient)
 
 
 class StepRetry:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from keepstep.patching.patches import Patches
-from keepstep.transparent import backward_loss, sandbox
+from keepstep.transparent import backward_loss, sandbox, step_values
 from keepstep.transparent.loaders import scope
 from keepstep.transparent.loaders.prefetching import discovery
 from keepstep.transparent.process.executor_tasks import tasks
@@ -93,6 +93,7 @@ def remove_hooks() -> None:
     release_all(
         interception.uninstall,
         tasks.uninstall,
+        step_values.uninstall,
         sandbox.stop_recording,
         input_recorder.stop,
         discovery.stop_searching,

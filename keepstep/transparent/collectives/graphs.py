@@ -19,6 +19,7 @@ import torch
 
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.collectives.connections.direct import DirectRoute
+from keepstep.transparent.snapshot.type_rules.cuda_rules import count_capture
 
 FAKED = "the script needs a CUDA graph that its warm-up has captured, in which the collectives are faked"
 OUTDATED = "the script replays a CUDA graph whose collectives use the communicators from before a recovery"
@@ -77,6 +78,7 @@ class GraphTable:
 
     def capture_begin(self, original: Callable[..., None], graph: Any, /, *args: Any, **kwargs: Any) -> None:
         original(graph, *args, **kwargs)
+        count_capture(graph)
         self._contents[graph] = GraphContents()
         self._capturing.add(graph)
 

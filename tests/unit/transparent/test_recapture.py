@@ -11,6 +11,7 @@ from keepstep.transparent.collectives import issuer as issuer_module
 from keepstep.transparent.collectives.graph_issuer import GraphIssuer
 from keepstep.transparent.collectives.graphs import FAKED, OUTDATED, CapturedCall, GraphTable
 from keepstep.transparent.integrations.torchtitan import INTEGRATIONS
+from keepstep.transparent.snapshot.type_rules import cuda_rules
 from tests.unit.transparent.collectives.cluster import Cluster
 
 
@@ -29,6 +30,7 @@ def cluster(tmp_path):
 def issuer(cluster, monkeypatch):
     issuer = cluster.ranks[0].collectives.issuer
     monkeypatch.setattr(recapture, "_issuer", GraphIssuer(issuer))
+    monkeypatch.setattr(cuda_rules, "_captures", [])
     monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
     return issuer
 

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, default_collate
 from keepstep.core.repeated_step import GRADIENT_SUMS, MAX_VALUES, StepComparison, differs_clearly
 from keepstep.errors import ProtectionError
 from keepstep.patching.patches import Patches
-from keepstep.transparent import step_values
+from keepstep.transparent import step_values, unprotected
 from keepstep.transparent.snapshot.interpreter.thread_survey import relevant_frames
 from keepstep.transparent.step_values import StepRecorder, data_checksum
 from keepstep.wire.memory.shared_memory import WorkerSegment
@@ -141,6 +141,15 @@ def test_thread_survey_sees_the_code_below_a_recorded_loader(patched_loaders):
         return frames[-1] in relevant_frames(frames)
 
     assert list(DataLoader([0], collate_fn=is_seen)) == [True]
+
+
+def test_end_of_protection_removes_the_loaders_wrapper(patched_loaders, monkeypatch):
+    for name in ("scope", "backward_loss", "interception", "tasks", "sandbox", "input_recorder", "discovery"):
+        monkeypatch.setattr(unprotected, name, mock.Mock())
+    iterator_class = type(iter(DataLoader([0])))
+    original = iterator_class.__next__.__wrapped__
+    inspect.unwrap(unprotected.remove_hooks)()
+    assert iterator_class.__next__ is original
 
 
 def test_loader_without_workers_is_recorded(session, patched_loaders):

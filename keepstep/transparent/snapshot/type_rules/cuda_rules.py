@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 import traceback
 import weakref
 from typing import Any
 
-from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, register_rule
 
 
@@ -34,20 +32,12 @@ def forget_capture(graph: object) -> None:
         _captures.remove(_latest_by_graph.pop(graph))
 
 
-def count_graph_captures() -> None:
-    """Patch `torch.cuda.CUDAGraph`. Call once, before the script can capture."""
-    graph_class = sys.modules["torch"].cuda.CUDAGraph
-    original = graph_class.capture_begin
-
-    @functools.wraps(original)
-    def capture_begin(graph: object, /, *args: Any, **kwargs: Any) -> None:
-        original(graph, *args, **kwargs)
-        frames = traceback.walk_stack(sys._getframe())
-        if not any(frame.f_globals.get("__name__", "").startswith(_SELF_CAPTURING) for frame, _ in frames):
-            _captures.append(GraphCapture())
-            _latest_by_graph[graph] = _captures[-1]
-
-    torch_patches.assign(graph_class, "capture_begin", capture_begin)
+def count_capture(graph: object) -> None:
+    """Call from `capture_begin`, once the capture has begun."""
+    frames = traceback.walk_stack(sys._getframe())
+    if not any(frame.f_globals.get("__name__", "").startswith(_SELF_CAPTURING) for frame, _ in frames):
+        _captures.append(GraphCapture())
+        _latest_by_graph[graph] = _captures[-1]
 
 
 class _Graphs(KeepOwn):

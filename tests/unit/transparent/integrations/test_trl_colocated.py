@@ -12,6 +12,7 @@ from keepstep.errors import KeepstepError
 from keepstep.patching.patches import Patches
 from keepstep.transparent import library_limits, notices
 from keepstep.transparent.collectives import samples
+from keepstep.transparent.collectives.graphs import GraphTable
 from keepstep.transparent.collectives.operations.calls import CollectiveCall
 from keepstep.transparent.collectives.operations.log import CollectiveLog, LoggedCollective
 from keepstep.transparent.collectives.operations.results import WarmupResultCache
@@ -195,10 +196,9 @@ def test_sampling_in_a_thread_ends_the_replay_too(rank):
 
 @pytest.mark.parametrize(("module", "count"), [("vllm.compilation.cuda_graph", 0), ("vllm_helpers", 1)])
 def test_warm_up_need_not_repeat_the_engines_graph_captures(monkeypatch, module, count):
-    monkeypatch.setattr(torch.cuda, "CUDAGraph", type("Graph", (), {"capture_begin": lambda graph: None}))
     monkeypatch.setattr(cuda_rules, "_captures", [])
-    cuda_rules.count_graph_captures()
-    exec("graph.capture_begin()", {"__name__": module, "graph": torch.cuda.CUDAGraph()})
+    graph = type("Graph", (), {})()
+    exec("table.capture_begin(id, graph)", {"__name__": module, "table": GraphTable(), "graph": graph})
     assert len(cuda_rules.graph_captures()) == count
 
 
