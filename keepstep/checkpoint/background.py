@@ -5,12 +5,21 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from keepstep import clock
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart, write_part
 
-Done = Callable[[int, str], None]  # receives the bytes written and the error, which is empty on success
+
+class WriteResult(NamedTuple):
+    """The size of a part that was written, or why it was not."""
+
+    size_bytes: int = 0
+    error: str | None = None
+
+
+Done = Callable[[WriteResult], None]
 
 
 def describe_error(error: BaseException) -> str:
@@ -40,7 +49,7 @@ class BackgroundWriter:
     def start(self, path: Path, part: CheckpointPart | Callable[[], CheckpointPart], done: Done) -> None:
         """Start to write `part`, or what it returns on the thread. `done` is called exactly once in any case."""
         if self._writing:
-            done(0, "the previous checkpoint is still being written")
+            done(WriteResult(error="the previous checkpoint is still being written"))
             return
         # A daemon, because a write to an unresponsive file system must not keep the process alive.
         thread = threading.Thread(
@@ -51,7 +60,7 @@ class BackgroundWriter:
             thread.start()
         except RuntimeError as error:
             self._writing = False
-            done(0, describe_error(error))
+            done(WriteResult(error=describe_error(error)))
         else:
             self._thread = thread
 
@@ -63,11 +72,9 @@ class BackgroundWriter:
         self, path: Path, parts: list[CheckpointPart | Callable[[], CheckpointPart]], done: Done
     ) -> None:
         try:
-            result = (
-                write_part(path, _made(parts.pop())),
-                "",
-            )  # popped, so that the copy is freed before the report
+            # The part is popped, so that its copy of the state is freed before the report.
+            result = WriteResult(size_bytes=write_part(path, _made(parts.pop())))
         except Exception as error:
-            result = 0, describe_error(error)
+            result = WriteResult(error=describe_error(error))
         self._writing = False
-        done(*result)
+        done(result)

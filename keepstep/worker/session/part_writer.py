@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from keepstep import clock
-from keepstep.checkpoint.background import BackgroundWriter, describe_error
+from keepstep.checkpoint.background import BackgroundWriter, WriteResult, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.inputs.host_memory import has_room_for_copies, read_host_memory
@@ -65,12 +65,13 @@ class PartWriter:
         copies = self._copies
         self._deadline_s = deadline_s = clock.running_s() + control.timeout_s
 
-        def report(size_bytes: int, error: str) -> None:
+        def report(result: WriteResult) -> None:
             now_s = time.monotonic()
+            error = result.error
             if not copies and clock.running_s() >= deadline_s:
                 error = error or "training went on before the write had ended"
             stall_s = (staged_s if copies else now_s) - started_s
-            control.written(name, rank, bytes=size_bytes, stall_s=stall_s, error=error)
+            control.written(name, rank, bytes=result.size_bytes, stall_s=stall_s, error=error or "")
 
         self._writer.start(control.directory / name, part, report)
         if not copies:

@@ -230,7 +230,7 @@ def test_full_disk_is_reported_and_its_space_is_freed(tmp_path):
         previous = save(disk, 5)
         free_bytes, results, background = shutil.disk_usage(disk).free, [], BackgroundWriter()
         part = part_of(0, 1, {"weight": values(100_000)}, step=6)
-        background.start(disk / "step-6", part, lambda *result: results.append(result))
+        background.start(disk / "step-6", part, results.append)
         assert background.wait(60)
         assert results == [(0, os.strerror(errno.ENOSPC))]
         assert shutil.disk_usage(disk).free == free_bytes
@@ -242,11 +242,9 @@ def test_background_write_returns_at_once_and_does_not_queue(tmp_path, monkeypat
     disk_responds, fsync, results, background = threading.Event(), os.fsync, [], BackgroundWriter()
     monkeypatch.setattr(os, "fsync", lambda descriptor: disk_responds.wait(60) and fsync(descriptor))
     for name in ("step-5", "step-6"):
-        background.start(
-            tmp_path / name, part_of(0, 1, {"weight": values(3)}), lambda *one: results.append(one)
-        )
+        background.start(tmp_path / name, part_of(0, 1, {"weight": values(3)}), results.append)
     assert background.busy and not background.wait(0)
     disk_responds.set()
     assert background.wait(60) and not background.busy
-    assert [error for _, error in results] == ["the previous checkpoint is still being written", ""]
+    assert [result.error for result in results] == ["the previous checkpoint is still being written", None]
     commit(tmp_path / "step-5", 1)
