@@ -15,7 +15,7 @@ from tests.mutation.mutants import PACKAGE, Mutant, git
 
 FOLDERS = ("tests/unit", "tests/scenarios", "tests/sim")
 _NEARBY_LINES = 4
-_WORD_WEIGHT = 0.25  # the vote of each word in the lines around the mutant
+_WORD_WEIGHT = 3  # for each word in the lines around the mutant
 _WORD = re.compile(r"\w{4,}")
 _IMPORT = re.compile(r"\bfrom ([\w.]+) import (\([^)]*\)|.*)")
 
@@ -42,12 +42,12 @@ class Relevance:
             votes.update({test: 1 / len(tests) for test in tests})
         lines = self._texts[mutant.path].splitlines()
         nearby = lines[max(0, mutant.node.lineno - 1 - _NEARBY_LINES) : mutant.node.lineno + _NEARBY_LINES]
+        factors = Counter(self._tests)
         for word in sorted({mutant.function, *_WORD.findall(" ".join(nearby))}):
             tests = {test for test in self._tests if word in self._words[test]}
-            # Without another clue, a shared word is mostly a coincidence.
-            related = (test for test in tests if votes[test])
-            votes.update({test: _WORD_WEIGHT / len(tests) for test in related})
-        return sorted(self._tests, key=lambda test: (-votes[test], test))
+            # A shared word may be a coincidence, so it only strengthens the other clues.
+            factors.update({test: _WORD_WEIGHT / len(tests) for test in tests})
+        return sorted(self._tests, key=lambda test: (-votes[test] * factors[test], test))
 
     def _clues(self, mutant: Mutant) -> Iterator[set[str]]:
         mirrored = Path("tests/unit", os.path.relpath(mutant.path, PACKAGE))

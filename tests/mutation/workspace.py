@@ -100,7 +100,7 @@ class Workspace:
 
     @contextlib.contextmanager
     def _pytest(self, tests: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
-        options = ("-xq", "--tb=line", "-m", "not extended", "-p", plugin.__name__)
+        options = ("-xq", "--tb=line", "--assert=plain", "-m", "not extended", "-p", plugin.__name__)
         command = [sys.executable, "-m", "pytest", *options, f"--slow-files={self._slow_files}", *tests]
         with (
             tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as temporary,
