@@ -40,10 +40,8 @@ from keepstep.worker.process.torch_internals import (
 def run_smoke_tests() -> list[Missing]:
     """Exercise the internals in a world of one rank, to find problems that a lookup by name cannot."""
     uses: dict[str, tuple[str, Callable[[], None]]] = {
-        "a DataLoader whose worker process dies": (
-            LOADERS,
-            _use_loader,
-        ),  # forks, so it runs before any thread
+        # This one forks, so it runs before any thread has started.
+        "a DataLoader whose worker process dies": (LOADERS, _use_loader),
         "a ProcessGroup implemented in Python": (GROUPS, _use_group),
         "DistributedDataParallel on a Python ProcessGroup": (RESET, _use_ddp),
         "a DeviceMesh and its coordinates": (RERANK, _use_mesh),

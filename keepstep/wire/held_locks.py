@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-NOTE_PREFIX = (
-    "held-lock-"  # followed by the holder's PID, its start time in ticks, and a checksum of the path
-)
+# Followed by the holder's PID, its start time in ticks, and a checksum of the path.
+NOTE_PREFIX = "held-lock-"
 
 
 class HeldLock(NamedTuple):

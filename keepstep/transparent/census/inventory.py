@@ -68,13 +68,11 @@ class LibraryInventory:
         self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
         self._weakly_held: dict[int, tuple[Variable, Any]] = {}  # weak references, by their target
-        self._holders: dict[
-            int, set[Variable]
-        ] = {}  # all variables that lead to an object that is always rebuilt
+        # All variables that lead to an object that is always rebuilt.
+        self._holders: dict[int, set[Variable]] = {}
         self._always_watched: set[int] = set()  # even while the snapshot holds them
-        self._unused_caches: dict[
-            int, object
-        ] = {}  # cached functions without parameters, by their empty dict
+        # Cached functions without parameters, by their empty dict.
+        self._unused_caches: dict[int, object] = {}
         self._postponed: list[tuple[Variable, object]] = []  # functions found before their own variables
         self._group: list[object] = []
         self._group_variables: list[Variable] = []
@@ -174,12 +172,13 @@ class LibraryInventory:
                 ):
                     self._note_weak_reference(Variable(module, prefix + name), value)
                 continue
+            # The common case.
             if (
                 kind is function
                 and objects.is_stateless(value)
                 and type(name) is str
                 and not self._covers(value)
-            ):  # the common case
+            ):
                 self._seen[id(value)] = value
                 self._attributes.add(id(value.__dict__))
                 self._created.add(id(value.__dict__))

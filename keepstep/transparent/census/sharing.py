@@ -49,9 +49,8 @@ class SharedObjects:
         return None
 
     def _is_copied(self, obj: object) -> bool:
-        if (
-            id(obj) not in self._heap.addresses()
-        ):  # it is in a pool or a history, or only its memory is viewed
+        # An object without an address is in a pool or a history, or only its memory is viewed.
+        if id(obj) not in self._heap.addresses():
             return True
         is_found_by_name = owning_global_of(obj) is not None and not objects.is_always_rebuilt(obj)
         return self._heap.covers(obj) and not is_found_by_name

@@ -226,9 +226,8 @@ def _with_state(
 ) -> list[NamedTensor]:
     """Return the blocks of the weights and of their optimizer state. Adds to `notes` what has none."""
     named: list[NamedTensor] = []
-    states: dict[
-        Path, tuple[Tensor, ParameterShard]
-    ] = {}  # the members of a family of optimizers may share a path
+    # The members of a family of optimizers may share a path.
+    states: dict[Path, tuple[Tensor, ParameterShard]] = {}
     models: dict[Path, str] = {}
 
     def add(

@@ -143,9 +143,8 @@ class _Recording:
 
     def _load(self, emulator: Any, game: _Game) -> None:
         path = game.path
-        if not os.path.exists(
-            path
-        ):  # `loadROM` would end the process. The package may be elsewhere on this node.
+        # The package may be elsewhere on this node, and `loadROM` ends the process if its file is missing.
+        if not os.path.exists(path):
             own_folder = os.path.dirname(self._native.getString(emulator, "rom_file"))
             path = os.path.join(own_folder, os.path.basename(path))
         if not os.path.exists(path):
