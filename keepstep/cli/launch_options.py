@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from keepstep.cli.declaration import CliCommand
-from keepstep.cli.output import warn
+from keepstep.cli.output import echo_document, warn
 from keepstep.config.settings import (
     ALL_COMMANDS,
     ARGUMENTS_ONLY,
@@ -143,7 +143,7 @@ class LaunchCommand(ScriptCommand):
     """A command that accepts every flag of `FLAGS` that lists it.
 
     The command's function finds the flags in `ctx.obj`, as text by key. A flag that was not given is absent.
-    The help page lists the `common_flags` first, instead of in their groups.
+    The help page lists the `common_flags` first, instead of in their groups. If there are any, `-h` lists only those.
     """
 
     EPILOG = _EPILOG
@@ -153,6 +153,30 @@ class LaunchCommand(ScriptCommand):
         self._common_flags = common_flags
         self._options = [(flag, _option(flag, name)) for flag in self.accepted_flags(name)]
         self.params.extend(option for _, option in self._options)
+        if common_flags:  # click's own help option then keeps only --help
+            self.params.append(
+                click.Option(
+                    ["-h"],
+                    is_flag=True,
+                    is_eager=True,
+                    expose_value=False,
+                    callback=self._show_common_options,
+                    help="Show only the common options and exit.",
+                )
+            )
+
+    def _show_common_options(self, ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+        if not is_given or ctx.resilient_parsing:
+            return
+        formatter = ctx.make_formatter()
+        self.format_usage(ctx, formatter)
+        self.format_help_text(ctx, formatter)
+        with formatter.section(_COMMON_HEADING):
+            formatter.write_dl(self.help_sections(ctx)[_COMMON_HEADING])
+        formatter.write_paragraph()
+        formatter.write_text(f"Run `{ctx.command_path} --help` for all options.")
+        echo_document(formatter.getvalue())
+        ctx.exit()
 
     def accepted_flags(self, name: str) -> Sequence[Flag]:
         return [flag for flag in FLAGS if name in flag.commands]

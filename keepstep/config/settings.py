@@ -170,7 +170,8 @@ SETTINGS = (
         parse=parsers.one_of("run", "observe"),
         metavar="MODE",
         default_text=WORKER_DEFAULTS.mode,
-        description="Either run, or observe to log recovery decisions without acting on them.",
+        description="Either run, or observe to log recovery decisions without acting on them. This does "
+        "not select transparent or model-aware mode: a script is model-aware if it calls keepstep.init().",
         failover=True,
         worker_field="mode",
     ),
@@ -595,7 +596,7 @@ SETTINGS = (
         metavar="DURATION",
         default_text="15s",
         description="How long the controller may be unreachable before another node replaces it; 0 "
-        "disables failover.",
+        "disables failover. It does not apply to a spare that takes over a rank.",
         failover=True,
     ),
     Setting(

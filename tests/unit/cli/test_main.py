@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.__main__ import main
+from keepstep.cli.commands import run as run_command
+from keepstep.cli.launch_options import FLAGS
 from keepstep.cli.main import COMMANDS, run
 
 
@@ -181,3 +184,33 @@ def test_launcher_does_not_import_torch() -> None:
     code = "import sys, keepstep.launcher.head; sys.exit('torch' in sys.modules)"
     root = Path(__file__).parents[3]
     assert subprocess.run([sys.executable, "-c", code], cwd=root, timeout=60, check=False).returncode == 0
+
+
+def listed_flags(page: str) -> set[str]:
+    return set(re.findall(r"^  (?:-\w, )?--([\w-]+)", page, re.MULTILINE))
+
+
+def test_short_help_of_run_lists_only_the_common_options(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["run", "--spares", "1", "-h"]) == 0
+    page = capsys.readouterr().out
+    assert listed_flags(page) == set(run_command.COMMON_FLAGS)
+    assert page.endswith("Run `keepstep run --help` for all options.\n")
+
+
+def test_long_help_of_run_lists_all_options(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["run", "--help"]) == 0
+    described = {flag.name for flag in FLAGS if "run" in flag.commands and flag.description}
+    assert listed_flags(capsys.readouterr().out) == {*described, "help"}
+
+
+@pytest.mark.parametrize("flag", ["-h", "--help"])
+def test_help_flag_after_the_script_goes_to_the_script(monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
+    passed = []
+
+    def start(options, given):
+        passed.extend(options.args)
+        raise run_command.CommandExit(0)
+
+    monkeypatch.setattr(run_command, "_start", start)
+    assert run(["run", "train.py", flag]) == 0
+    assert passed == [flag]
