@@ -8,13 +8,12 @@ from __future__ import annotations
 import contextlib
 import resource
 
+from keepstep.core.open_files import needed_open_files
+
 TARGET_OPEN_FILES = 65_536
 # The size of the simulation in benchmarks/large_job.py.
 SUPPORTED_RANKS = 2048
 SUPPORTED_NODES = 256
-# A rank has a gloo connection to each other rank, and duplicates to watch and abort it. An agent needs fewer.
-_FILES_PER_RANK = 4
-_OTHER_FILES = 256
 
 _inherited: tuple[int, int] | None = None
 
@@ -29,12 +28,17 @@ def size_warning(world_size: int, nodes: int) -> str | None:
     )
 
 
-def open_files_warning(node: str, world_size: int) -> str | None:
-    """Return a warning if the hard limit is too low for the job. Agents and workers raise the soft one themselves."""
+def insufficient_file_limit(world_size: int) -> int | None:
+    """Return the hard limit if it is too low for the job. Agents and workers raise the soft one themselves."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    needed = _OTHER_FILES + _FILES_PER_RANK * world_size
-    if hard == resource.RLIM_INFINITY or hard >= needed:
+    return None if hard == resource.RLIM_INFINITY or hard >= needed_open_files(world_size) else hard
+
+
+def open_files_warning(node: str, world_size: int) -> str | None:
+    """Return a warning if the hard limit is too low for the job."""
+    if (hard := insufficient_file_limit(world_size)) is None:
         return None
+    needed = needed_open_files(world_size)
     return (
         f"{node} allows a process {hard:,} open files (ulimit -Hn), but a recovery of {world_size:,} ranks may need "
         f"{needed:,}. Have the hard limit raised, as with LimitNOFILE= for slurmd or the container runtime"

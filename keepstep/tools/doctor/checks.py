@@ -34,7 +34,7 @@ def run_checks(
         yield host.stacks()
         yield host.shared_memory(slots, SETTINGS_BY_KEY["record_limit"].default)
         yield host.sockets()
-        yield host.file_limit(ranks, slots)
+        yield host.file_limit(ranks)
         yield from host.ports(ports or [RENDEZVOUS_PORT], asked=bool(ports))
         yield from host.run_directory(log_dir)
         yield from host.gpus()

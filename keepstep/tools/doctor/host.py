@@ -10,7 +10,6 @@ import contextlib
 import mmap
 import os
 import platform
-import resource
 import select
 import shutil
 import socket
@@ -26,21 +25,21 @@ from typing import Any, Literal
 
 from keepstep import __version__
 from keepstep.agent.workers import pidfd
-from keepstep.agent.workers.cleanup import socket_parents
+from keepstep.agent.workers.cleanup import SHARED_MEMORY, socket_parents
+from keepstep.agent.workers.limits import insufficient_file_limit
 from keepstep.agent.workers.process import EXIT_POLL_S
+from keepstep.core.open_files import needed_open_files
 from keepstep.core.text import size
+from keepstep.wire.memory.shared_memory import RECORD_SLOTS
 
 Outcome = Literal["ok", "warning", "failed"]
 
-SHARED_MEMORY = Path("/dev/shm")
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
 FULL_KERNEL = (5, 9)  # close_range for the liveness socket, and seccomp descriptors for the sandbox
 MIN_PYTHON = (3, 11)
-RECORD_SLOTS = 5  # state records per worker in shared memory
 MIN_SEGMENT_BYTES = 256 << 10
 SLOW_FSYNC_S, BAD_FSYNC_S = 0.05, 1.0
 LOW_DISK_BYTES, MIN_DISK_BYTES = 2 << 30, 64 << 20
-GROUPS_PER_RANK = 3
 CAP_SYS_PTRACE = 19
 
 
@@ -151,16 +150,13 @@ def shared_memory(slots: int, record_bytes: int, folder: Path = SHARED_MEMORY) -
     return Check(name, "ok" if free >= most else "warning", found, fix)
 
 
-def file_limit(ranks: int, slots: int) -> Check:
-    """Check the open file limit. Every rank connects to every other rank in each of its groups."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    need = max(256 + GROUPS_PER_RANK * ranks, 128 + 16 * slots)
-    found = f"{soft} open files allowed ({hard} at most), {ranks} ranks may need {need}"
-    fix = f"ulimit -n {max(65_536, 2 * need)}, or LimitNOFILE= in the service's unit"
-    unlimited = soft == resource.RLIM_INFINITY
-    if unlimited or soft >= 2 * need:
-        return Check("open files", "ok", found)
-    return Check("open files", "failed" if soft < need else "warning", found, fix)
+def file_limit(ranks: int) -> Check:
+    """Check the limit of open files, as a launch does."""
+    needed = needed_open_files(ranks)
+    if (hard := insufficient_file_limit(ranks)) is None:
+        return Check("open files", "ok", f"the hard limit allows the {needed} that {ranks} ranks may need")
+    fix = "raise the hard limit (ulimit -Hn), as with LimitNOFILE= for slurmd or the container runtime"
+    return Check("open files", "failed", f"{hard} open files allowed, {ranks} ranks may need {needed}", fix)
 
 
 def ports(wanted: list[int], *, asked: bool) -> Iterator[Check]:

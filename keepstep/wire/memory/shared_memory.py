@@ -31,7 +31,7 @@ MAX_RECORD_BYTES = 8 << 20  # must fit into one message as base64
 # Recovery may need any of start(T), gate(T), start(T+1) and gate(T+1). Writes go to a fifth slot, so that a
 # crash during a write loses none of the four.
 KEPT_RECORDS = 4
-_SLOTS = KEPT_RECORDS + 1
+RECORD_SLOTS = KEPT_RECORDS + 1
 
 _MAGIC = 0x3267_6170_7065_656B  # "keeppag2"; the last character is the layout version
 _ALIGN = mmap.PAGESIZE
@@ -151,9 +151,9 @@ class WorkerSegment:
         self.record_bytes = self._words[_WORD_RECORD_BYTES]
         self._slots = _slot_offsets(self.record_bytes)
         self.chunks = ChunkArea(descriptor, size)
-        self._reserved = [0] * _SLOTS
+        self._reserved = [0] * RECORD_SLOTS
         # The payload that this process wrote to each slot.
-        self._payloads: list[bytes | None] = [None] * _SLOTS
+        self._payloads: list[bytes | None] = [None] * RECORD_SLOTS
         self._last_crc: tuple[bytes, int] = (b"", 0)  # a payload and its CRC
         self._kept: dict[tuple[str, int, str], int] | None = None  # key -> slot, oldest first
         self._sequence = 0
@@ -553,7 +553,7 @@ class WorkerSegment:
         return {(record.kind, record.step, record.lineage): slot for slot, record in reversed(valid)}
 
     def _valid(self) -> list[tuple[int, StateRecord]]:
-        found = [(slot, record) for slot in range(_SLOTS) if (record := self._read(slot)) is not None]
+        found = [(slot, record) for slot in range(RECORD_SLOTS) if (record := self._read(slot)) is not None]
         found.sort(key=lambda entry: entry[1].sequence, reverse=True)
         newest: dict[tuple[str, int, str], tuple[int, StateRecord]] = {}
         for slot, record in found:
@@ -587,8 +587,8 @@ def _slot_bytes(record_bytes: int) -> int:
 
 
 def _slot_offsets(record_bytes: int) -> tuple[int, ...]:
-    return tuple(_SLOTS_AT + slot * _slot_bytes(record_bytes) for slot in range(_SLOTS))
+    return tuple(_SLOTS_AT + slot * _slot_bytes(record_bytes) for slot in range(RECORD_SLOTS))
 
 
 def _file_bytes(record_bytes: int) -> int:
-    return _SLOTS_AT + _SLOTS * _slot_bytes(record_bytes)
+    return _SLOTS_AT + RECORD_SLOTS * _slot_bytes(record_bytes)

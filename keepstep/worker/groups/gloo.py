@@ -40,12 +40,12 @@ import torch
 import torch.distributed as dist
 
 from keepstep import clock
+from keepstep.core.open_files import FILES_PER_PEER
 from keepstep.worker.process.forked_children import keep_in_forks
 from keepstep.worker.process.priority import batch_threads
 from keepstep.worker.process.torch_internals import BEFORE_2_13
 
 BACKEND = dist.ProcessGroup.BackendType
-_FILES_PER_PEER = 3  # a connection, and its duplicates for watching and aborting it
 OPERATION_TIMEOUT = timedelta(days=7)
 # By this time every live member has received the new generation.
 HOLD_S = 5.0
@@ -167,7 +167,7 @@ class GlooFabric:
 
     def connect(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float) -> dist.ProcessGroup:
         """Return a connected gloo group. gloo raises RuntimeError if a peer does not connect in time."""
-        _allow_open_files(_FILES_PER_PEER * size)
+        _allow_open_files(FILES_PER_PEER * size)
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
         options._timeout = timedelta(seconds=connect_timeout_s)

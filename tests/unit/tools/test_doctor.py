@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import torch
 
+from keepstep.agent.workers.limits import open_files_warning
 from keepstep.config.addresses import Endpoint
 from keepstep.core.events import StopRequested
 from keepstep.model_aware import torch_compat
@@ -94,18 +95,22 @@ def test_full_disk_fails_and_fsync_is_measured(tmp_path: Path) -> None:
     assert "fsync takes" in found["ledger's disk"].found
 
 
-def test_low_open_file_limit_fails_for_many_ranks() -> None:
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
-    try:
-        few = host.file_limit(ranks=64, slots=8)
-        many = host.file_limit(ranks=16_384, slots=8)
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert few.outcome == "ok"
-    assert many.outcome == "failed"
-    assert "1024 open files allowed" in many.found
-    assert "ulimit -n" in many.fix
+@pytest.mark.parametrize("hard", [2304, resource.RLIM_INFINITY])
+def test_low_soft_limit_of_open_files_passes_as_at_a_launch(
+    monkeypatch: pytest.MonkeyPatch, hard: int
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, hard))
+    assert host.file_limit(ranks=512).outcome == "ok"
+    assert open_files_warning("a", 512) is None
+
+
+def test_low_open_file_limit_fails_for_many_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 2303))
+    assert host.file_limit(ranks=64).outcome == "ok"
+    many = host.file_limit(ranks=512)
+    assert (many.outcome, many.found) == ("failed", "2303 open files allowed, 512 ranks may need 2304")
+    assert "ulimit -Hn" in many.fix
+    assert open_files_warning("a", 512) is not None
 
 
 def test_unwritable_socket_directory_fails() -> None:
