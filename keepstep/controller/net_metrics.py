@@ -1,7 +1,7 @@
 """The fleet monitor's Prometheus metrics, for a job's controller and for `keepstep monitor`.
 
 No series is labeled by pair, and only the worst hosts and suspects are exported, so a scrape has at most
-`MAX_SERIES` series in a fleet of any size. The HTTP API has every pair.
+350 series in a fleet of any size. The HTTP API has every pair.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from keepstep.escaping import for_terminal
 MAX_HOSTS = 32
 MAX_SUSPECTS = 32
 MAX_REASONS = 16
-MAX_SERIES = 350
 RATIO_WINDOWS = 15  # one window has too few probes for a loss ratio
 STALE_WINDOWS = 5
 MIN_STALE_S = 10.0

@@ -9,9 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.client.step_reports import RunReports
 from keepstep.core.state.incident import RESIZE, loss_is_upper_bound
-from keepstep.dashboard.step_rows import STEP_ROW, StepTotals, step_row
+from keepstep.dashboard.step_rows import StepTotals
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
@@ -81,24 +80,6 @@ def is_starting(status: Mapping[str, Any]) -> bool:
     return status.get("state") in ("setup", "waiting") and not status.get("step")
 
 
-def compute_stats(
-    status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: RunReports, now_s: float
-) -> RunStats:
-    """Compute the statistics of a run.
-
-    `status` and `incidents` are the JSON output of those commands. `now_s` is the Unix time, used for a
-    running job.
-    """
-    rows = [
-        np.array(
-            [step_row(line.step, line.generation, line.time_s, line.charted_loss) for line in lines], STEP_ROW
-        )
-        for _, lines in sorted(reports.lines.items())
-    ]
-    missing = sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks()))
-    return stats_of_rows(status, incidents, rows, now_s, missing_ranks=missing)
-
-
 def stats_of_rows(
     status: Mapping[str, Any],
     incidents: Sequence[Mapping[str, Any]],
@@ -108,8 +89,9 @@ def stats_of_rows(
     missing_ranks: Sequence[int] = (),
     max_points: int | None = None,
 ) -> RunStats:
-    """Like `compute_stats`, from an array of `STEP_ROW` per rank. A rank's last row of a step counts.
+    """Compute a run's statistics from an array of `STEP_ROW` per rank. A rank's last row of a step counts.
 
+    `status` and `incidents` are the JSON output of those commands. `now_s` is the Unix time, used for a running job.
     With `max_points`, neighbouring steps of the curves are merged. The other figures use every step.
     """
     started_s = status.get("started_s")

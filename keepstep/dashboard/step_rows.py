@@ -36,11 +36,6 @@ _INTERPOLATED_ROWS = 64
 _CLOCK_TOLERANCE_S = 1e-3
 
 
-def step_row(step: int, generation: int, time_s: float, loss: float | None) -> tuple[float, ...]:
-    """Return one report as a row of `STEP_ROW`."""
-    return step, generation, time_s, math.nan if loss is None else loss, loss is not None
-
-
 def parse_rows(text: str, corrector: Corrector, nodes: Mapping[int, str]) -> np.ndarray:
     """Return the step reports among the lines of `text`, with corrected times. `nodes` has each worker's node."""
     steps, generations, workers, times_s, losses, has_loss = _table(text.encode()).T

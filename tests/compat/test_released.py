@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.step_reports import read_reports
 from keepstep.controller import verify_ledger
 from keepstep.ledger.exclusions import ExclusionRecord
 from tests.compat import interface
 from tests.compat.interface import cli
 from tests.compat.record import releases
+from tests.support.step_reports import read_reports
 from tests.support.waiting import wait_until
 
 RELEASES = [folder.name for folder in releases()]

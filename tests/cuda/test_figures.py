@@ -10,10 +10,10 @@ import torch
 import torch.distributed as dist
 
 import keepstep
-from keepstep.client.step_reports import read_reports
 from keepstep.transparent import backward_loss
 from keepstep.worker.process import overhead
 from tests.cuda.stub import control
+from tests.support.step_reports import read_reports
 
 STEPS, DELAY_S = 7, 1.0
 

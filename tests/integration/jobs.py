@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.step_reports import Final, RunComparison, RunReports, compare, read_reports
+from keepstep.client.step_reports import Final, RunComparison, RunReports, compare
 from keepstep.ledger.rundir import RunDirectory
 from tests.support.job import Job, read_ledger
+from tests.support.step_reports import read_reports
 from tests.support.users import give_to_user
 
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"

@@ -13,11 +13,12 @@ from pathlib import Path
 import psutil
 
 from keepstep.client.job import status_of
-from keepstep.client.step_reports import RunReports, merge, read_reports
+from keepstep.client.step_reports import RunReports
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, SCRIPT, environment
 from tests.support.job import Job, free_port
+from tests.support.step_reports import merge, read_reports
 from tests.support.waiting import wait_until
 
 

@@ -4,14 +4,49 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from random import Random
 
 import pytest
 
 from keepstep.core.job.machine import JobMachine
 from keepstep.sim.cluster.cluster import Cluster
-from keepstep.sim.cluster.scenario import GPUS_PER_NODE, Scenario, generate_gpu_scenario
+from keepstep.sim.cluster.scenario import (
+    FAULT_KINDS,
+    GPUS_PER_NODE,
+    MIGRATION_PROBABILITY,
+    NODE_KINDS,
+    Scenario,
+    ScenarioFault,
+)
 
 pytestmark = pytest.mark.slow
+
+GPU_FAULT_KINDS = (*FAULT_KINDS, *NODE_KINDS, "gpu", "gpu", "xid", "xid")
+
+
+def generate_gpu_scenario(seed: int) -> Scenario:
+    """Return a scenario with two nodes of eight ranks, and a spare node for each fault that can cost one."""
+    rng = Random(seed)
+    ranks = 2 * GPUS_PER_NODE
+    name, shards = rng.choice((("ddp", 1), ("hsdp", GPUS_PER_NODE), ("fsdp", ranks)))
+    faults, moment = [], rng.randint(40 * ranks, 60 * ranks)
+    for _ in range(rng.randint(1, 3)):
+        kind, pool_name = rng.choice(GPU_FAULT_KINDS), rng.choices(("member", "any"), (4, 1))[0]
+        faults.append(ScenarioFault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
+        moment += rng.randint(1, 20 * ranks)
+    return Scenario(
+        seed=seed,
+        name=f"{name}{ranks}",
+        shards=tuple(f"s{rank % shards}" for rank in range(ranks)),
+        spares=rng.choice((0, 1, GPUS_PER_NODE, GPUS_PER_NODE)),
+        free_slots=0,
+        nodes=2 + len(faults),
+        steps=60,
+        faults=tuple(faults),
+        moves=int(rng.random() < MIGRATION_PROBABILITY),
+        mirrors=True,
+        gpus=True,
+    )
 
 
 def run(scenario: Scenario, replace_unit: str = "auto") -> Cluster:

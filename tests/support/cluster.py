@@ -19,10 +19,11 @@ from typing import Any
 import psutil
 
 from keepstep.client.job import get_json
-from keepstep.client.step_reports import ReportReader, RunReports, merge
+from keepstep.client.step_reports import ReportReader, RunReports
 from keepstep.ledger.rundir import Address, RunDirectory
 from keepstep.tools.local_job import JobFailed, starting
 from tests.support.job import read_ledger, spawn
+from tests.support.step_reports import merge
 from tests.support.waiting import wait_until
 
 POLL_S = 0.02

@@ -6,8 +6,8 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.client.job import status_of
-from keepstep.client.step_reports import read_reports
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.step_reports import read_reports
 from tests.transparent.harness import JobDescription, Kill, check
 from tests.transparent.harness.drills import Drills
 

@@ -10,11 +10,11 @@ import time
 from pathlib import Path
 
 from keepstep.client.job import status_of
-from keepstep.client.step_reports import read_reports
 from keepstep.dashboard.charts import charts
-from keepstep.dashboard.stats import compute_stats
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.run_stats import compute_stats
+from tests.support.step_reports import read_reports
 from tests.transparent.harness import JobDescription, Kill, check, run_protected
 
 INEXACT = "is not verified as bit-exact"

@@ -141,7 +141,7 @@ def _advance(state: JobState, now_s: float) -> None:
         advance_migrations(state, now_s)
         _refill(state, now_s)
         advance_drills(state, now_s)
-        advance_backfill(state, now_s)
+        advance_backfill(state)
 
 
 def next_deadline_s(state: JobState, now_s: float) -> float | None:
@@ -426,7 +426,7 @@ def _acquire_workers(
 ) -> None:
     """Obtain workers when there are too few idle spares: evict backfill jobs, use free slots, or wait."""
     ranks = _name_ranks(vacant)
-    leaving = reclaim(state, missing, f"its spare is needed for {ranks}", now_s)
+    leaving = reclaim(state, missing, f"its spare is needed for {ranks}")
     missing -= len(leaving)
     if not missing:
         wait_for(state, f"{describe_evictions(leaving)}, for {ranks}", now_s, times_out=True)
@@ -444,7 +444,7 @@ def _acquire_workers(
         if state.restarts.start_failures >= state.config.start_failure_limit:
             break
         count_worker_start(state, now_s)
-        reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
+        reclaim_slot(state, node, slot, f"its slot is needed for {ranks}")
         state.start_worker(node, slot, f"no spare for {ranks} (restart {restarts.counted} of {limit})")
     starting = [worker.number for worker in state.members.starting() if worker.number not in reserved]
     may_give_up = state.transparent and not smaller_size(state)

@@ -63,4 +63,4 @@ def handle_request(state: JobState, request: Request, now_s: float) -> None:
         case BackfillAdded():
             backfill_added(state, request)
         case BackfillRemoved():
-            backfill_removed(state, request, now_s)
+            backfill_removed(state, request)

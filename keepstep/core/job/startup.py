@@ -84,7 +84,7 @@ def discard_ranks(state: JobState, reason: str, now_s: float, *, keeps_candidate
     state.progress.restart_from(0)
     state.recovery.ranks_discarded()
     state.stop_waiting()
-    reclaim_all(state, "all ranks are restarting", now_s)
+    reclaim_all(state, "all ranks are restarting")
     for worker in state.members.active():
         # A worker that has not reached init() holds no state from before the restart. In transparent mode it
         # is in the sandbox, where the effects of the script's setup would be lost. On GPUs, it could take a rank
@@ -173,7 +173,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
         job for (node, _), job in state.fill.by_slot.items() if node not in state.node_health.suspected
     ]
     if leaving:  # repeated, in case an earlier controller exited before sending it
-        reclaim_all(state, "all ranks are restarting", now_s)
+        reclaim_all(state, "all ranks are restarting")
     if not leaving and state.members.idle_count() >= size and len(spares := state.spares()) >= size:
         state.stop_waiting()
         chosen = _first_in_slot_order(state, spares, now_s)

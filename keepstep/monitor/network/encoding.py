@@ -36,22 +36,12 @@ MAX_WINDOW_S = 3600.0
 _Check = Callable[[Any], Any]
 
 
-def encode_plan(plan: ProbePlan) -> bytes:
-    """Return the bytes that `decode_plan` accepts."""
-    return _encode(plan)
-
-
 def decode_plan(data: bytes) -> ProbePlan:
     """Return the plan in `data`. Raises WireError."""
     plan: ProbePlan = _decode(data, "plan", _plan)
     _require_distinct("plan", [peer.host for peer in plan.peers])
     _require_distinct("plan", [peer.incarnation for peer in plan.peers])
     return plan
-
-
-def encode_report(report: Report) -> bytes:
-    """Return the bytes that `decode_report` accepts."""
-    return _encode(report)
 
 
 def decode_report(data: bytes) -> Report:
@@ -64,7 +54,7 @@ def decode_report(data: bytes) -> Report:
 
 def encode_lines(messages: Iterable[ProbePlan | Report]) -> bytes:
     """Return the bytes that `decode_plans` or `decode_reports` accepts."""
-    return b"\n".join(map(_encode, messages))
+    return b"\n".join(map(encode_message, messages))
 
 
 def decode_plans(data: bytes) -> list[ProbePlan]:
@@ -87,7 +77,7 @@ def _lines(data: bytes, kind: str) -> list[bytes]:
     return data.split(b"\n")
 
 
-def _encode(message: ProbePlan | Report) -> bytes:
+def encode_message(message: ProbePlan | Report) -> bytes:
     return json.dumps([VERSION, message], default=_plain, separators=(",", ":")).encode()
 
 

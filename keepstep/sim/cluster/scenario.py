@@ -18,7 +18,6 @@ FAULT_KINDS = ("kill", "kill", "kill", "stop", "suspect", "flaky", "flaky", "con
 NODE_KINDS = ("node", "cut", "agent")
 MIGRATION_PROBABILITY, MIGRATION_EXTRA_STEPS = 0.2, 12
 GPUS_PER_NODE = 8
-GPU_FAULT_KINDS = (*FAULT_KINDS, *NODE_KINDS, "gpu", "gpu", "xid", "xid")
 MIRROR_PROBABILITY, MIRROR_EXTRA_STEPS = 0.3, 4
 
 
@@ -82,31 +81,6 @@ class Scenario:
     @property
     def world_size(self) -> int:
         return len(self.shards)
-
-
-def generate_gpu_scenario(seed: int) -> Scenario:
-    """Return a scenario with two nodes of eight ranks, and a spare node for each fault that can cost one."""
-    rng = Random(seed)
-    ranks = 2 * GPUS_PER_NODE
-    name, shards = rng.choice((("ddp", 1), ("hsdp", GPUS_PER_NODE), ("fsdp", ranks)))
-    faults, moment = [], rng.randint(40 * ranks, 60 * ranks)
-    for _ in range(rng.randint(1, 3)):
-        kind, pool_name = rng.choice(GPU_FAULT_KINDS), rng.choices(("member", "any"), (4, 1))[0]
-        faults.append(ScenarioFault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
-        moment += rng.randint(1, 20 * ranks)
-    return Scenario(
-        seed=seed,
-        name=f"{name}{ranks}",
-        shards=tuple(f"s{rank % shards}" for rank in range(ranks)),
-        spares=rng.choice((0, 1, GPUS_PER_NODE, GPUS_PER_NODE)),
-        free_slots=0,
-        nodes=2 + len(faults),
-        steps=60,
-        faults=tuple(faults),
-        moves=int(rng.random() < MIGRATION_PROBABILITY),
-        mirrors=True,
-        gpus=True,
-    )
 
 
 def generate_scenario(seed: int) -> Scenario:

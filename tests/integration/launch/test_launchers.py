@@ -8,11 +8,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.client.step_reports import compare, read_reports
+from keepstep.client.step_reports import compare
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, reference
 from tests.integration.launchers import Launchers
 from tests.integration.nodes import permit
+from tests.support.step_reports import read_reports
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 

@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.agent.peers.client import call
 from keepstep.agent.workers import procfs
-from keepstep.client.step_reports import compare, read_reports
+from keepstep.client.step_reports import compare
 from keepstep.core.actions import Release
 from keepstep.core.events import (
     BackupMissed,
@@ -24,6 +24,7 @@ from keepstep.core.events import (
 )
 from keepstep.wire.messages import PeerFetch
 from tests.integration.jobs import DDP, SCRIPT, reference
+from tests.support.step_reports import read_reports
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ import pytest
 
 import keepstep
 from keepstep.errors import WireError
-from keepstep.monitor.network.encoding import decode_report, encode_plan
+from keepstep.monitor.network.encoding import decode_report, encode_message
 from keepstep.monitor.network.messages import ProbePlan, Report
 from keepstep.monitor.network.probing import child, process
 from keepstep.monitor.network.probing.process import ProberError, ProberProcess
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 
 WINDOW_S, DEADLINE_S = 0.15, 60
 PLAIN = [sys.executable, "-S", "-P", "-m", child.__name__]
-EMPTY_PLAN = encode_plan(ProbePlan(collector=1, window=0, window_s=1.0))
+EMPTY_PLAN = encode_message(ProbePlan(collector=1, window=0, window_s=1.0))
 
 
 class Fleet:
@@ -53,7 +53,7 @@ class Fleet:
             peers = tuple(endpoint for endpoint in endpoints if endpoint.host != host)
             plan = ProbePlan(collector=1, window=self.window, window_s=WINDOW_S, peers=peers)
             try:
-                answers[host] = decode_report(self.run(self.probers[host].exchange(encode_plan(plan))))
+                answers[host] = decode_report(self.run(self.probers[host].exchange(encode_message(plan))))
             except ProberError:
                 continue
         self.window += 1
@@ -179,7 +179,9 @@ def test_a_bad_plan_or_a_cancelled_call_leaves_the_prober_running(fleet):
     fleet.child("a").suspend()
     with pytest.raises(TimeoutError):
         fleet.run(
-            asyncio.wait_for(prober.exchange(encode_plan(ProbePlan(collector=9, window=0, window_s=1))), 0.05)
+            asyncio.wait_for(
+                prober.exchange(encode_message(ProbePlan(collector=9, window=0, window_s=1))), 0.05
+            )
         )
     with pytest.raises(ProberError, match="previous plan"):
         fleet.run(prober.exchange(EMPTY_PLAN))

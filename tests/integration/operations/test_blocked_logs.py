@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.step_reports import read_reports
 from tests.support.cluster import read_ledger
+from tests.support.step_reports import read_reports
 from tests.support.waiting import wait_until
 
 pytestmark = [

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 import yaml
 
-from keepstep.client.step_reports import compare, merge, read_reports
+from keepstep.client.step_reports import compare
 from tests.integration.jobs import DDP, SCRIPT, reference, with_steps
 from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import Cluster
+from tests.support.step_reports import merge, read_reports
 
 pytestmark = [pytest.mark.root, pytest.mark.integration, pytest.mark.timeout(900)]
 

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.client.job import RemoteJob, RequestFailed, get_json, request
-from keepstep.client.step_reports import compare, merge, read_reports
+from keepstep.client.step_reports import compare
 from keepstep.ledger.rundir import Address
 from tests.integration.jobs import FinishedJob
 from tests.integration.nodes import permit
 from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
+from tests.support.step_reports import merge, read_reports
 
 NAME, RANKS = "train", 2
 TEST_TIMEOUT_S = 720

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import psutil
 
 from keepstep.client.job import get_json
-from keepstep.client.step_reports import RunReports, compare, merge, read_reports
+from keepstep.client.step_reports import RunReports, compare
 from keepstep.errors import KeepstepError
 from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
@@ -24,6 +24,7 @@ from tests.integration.jobs import DDP, SCRIPT, FinishedJob
 from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm, slurmd_command
 from tests.support.processes import cut_power
+from tests.support.step_reports import merge, read_reports
 from tests.support.waiting import wait_until
 
 T = TypeVar("T")

@@ -12,9 +12,9 @@ from keepstep.client.step_reports import (
     RunReports,
     compare,
     kill_to_next_new_step_s,
-    read_reports,
     recomputation,
 )
+from tests.support.step_reports import read_reports
 
 
 def write(folder: Path, rank: int, *entries: dict[str, object]) -> None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from keepstep.controller.net_metrics import MAX_SERIES, MAX_SUSPECTS, RATIO_WINDOWS, NetMetrics
+from keepstep.controller.net_metrics import MAX_SUSPECTS, RATIO_WINDOWS, NetMetrics
 from keepstep.core.network.clocks import ClockEstimate
 from keepstep.core.network.findings import Device, FabricLink, NetworkFinding
 from keepstep.core.network.summary import HostSummary, Summary
@@ -51,7 +51,7 @@ def test_series_are_bounded_at_1024_hosts_and_keep_the_worst() -> None:
     summary, metrics = fleet([f"n{n}" for n in range(1024)]), NetMetrics(lambda: 0.0)
     metrics.update(replace(summary, findings=(*summary.findings, finding("n7", score=1.0))))
     series = scrape(metrics)
-    assert len(series) <= MAX_SERIES
+    assert len(series) <= 350
     assert sum(key[0] == "suspect" for key in series) == MAX_SUSPECTS
     assert series["suspect", "link n7 -> leaf", "loss"] == 1
     assert series["suspects", "congestion"] == series["hosts", "reporting"] == 1024

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.step_reports import read_reports
 from keepstep.dashboard.charts import charts, goodput_by_step
 from keepstep.dashboard.figures import MAX_INCIDENTS, figures
-from keepstep.dashboard.stats import RunStats, Stall, compute_stats
+from keepstep.dashboard.stats import RunStats, Stall
+from tests.support.run_stats import compute_stats
+from tests.support.step_reports import read_reports
 from tests.unit.dashboard.runs import running_status
 from tests.unit.tools.test_report import STATUS, incident, trained
 

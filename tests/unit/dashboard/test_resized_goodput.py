@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from keepstep.dashboard.stats import stats_of_rows
-from keepstep.dashboard.step_rows import STEP_ROW, step_row
+from keepstep.dashboard.step_rows import STEP_ROW
+from tests.support.run_stats import step_row
 
 
 def test_only_the_restart_and_the_lost_steps_count_as_lost_time():

@@ -11,13 +11,13 @@ from urllib.parse import unquote
 import pytest
 
 from keepstep.client.job import RemoteJob, RequestFailed
-from keepstep.client.step_reports import read_reports
 from keepstep.dashboard import steps
 from keepstep.dashboard.follower import JobStatus
-from keepstep.dashboard.stats import compute_stats
 from keepstep.dashboard.steps import StepHistory, sample
 from keepstep.ledger.report_chunks import CHUNK_BYTES, read_chunks
 from keepstep.ledger.rundir import Address
+from tests.support.run_stats import compute_stats
+from tests.support.step_reports import read_reports
 from tests.unit.client.test_step_reports import step, write
 from tests.unit.dashboard.runs import recorded_run, running_status
 from tests.unit.tools.test_report import incident, trained

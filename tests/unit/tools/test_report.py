@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.client.step_reports import read_reports
 from keepstep.core.actions import Persist
 from keepstep.dashboard.charts import downsample
-from keepstep.dashboard.stats import RunStats, Spread, compute_stats
+from keepstep.dashboard.stats import RunStats, Spread
 from keepstep.ledger.store import Ledger
 from keepstep.tools.report.page import page
+from tests.support.run_stats import compute_stats
+from tests.support.step_reports import read_reports
 from tests.unit.client.test_step_reports import step, write
 from tests.unit.tools.test_incident_trace import killed
 

@@ -49,7 +49,7 @@ def backfill_added(state: JobState, event: BackfillAdded) -> None:
     state.log(f"backfill job {job.number} is queued: {for_terminal(' '.join(job.command)[:200])}")
 
 
-def backfill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:
+def backfill_removed(state: JobState, event: BackfillRemoved) -> None:
     if why_reject_backfill(state, event) is not None:
         return
     job = state.fill.jobs[event.fill]
@@ -59,7 +59,7 @@ def backfill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> N
         _persist(state, job)
         state.log(f"backfill job {job.number} was removed")
     else:
-        _evict(state, job, "it was removed", now_s)
+        _evict(state, job, "it was removed")
 
 
 def backfill_ended(state: JobState, event: BackfillEnded) -> None:
@@ -108,13 +108,13 @@ def reconcile_backfill(state: JobState, node: str, known: Mapping[int, int]) -> 
             state.actions.append(StopBackfill(fill=number, run=run, node=node))
 
 
-def advance_backfill(state: JobState, now_s: float) -> None:
+def advance_backfill(state: JobState) -> None:
     """Start queued jobs on idle slots, and evict jobs from draining nodes."""
     if state.incident is not None or not state.progress.setup_over or not state.fill.jobs:
         return
     for job in list(state.fill.by_slot.values()):
         if job.node in state.moves.draining:
-            _evict(state, job, f"node {job.node} is drained", now_s)
+            _evict(state, job, f"node {job.node} is drained")
     waiting = state.fill.queued()
     if not waiting:
         return
@@ -137,7 +137,7 @@ def advance_backfill(state: JobState, now_s: float) -> None:
         )
 
 
-def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = "") -> list[BackfillJob]:
+def reclaim(state: JobState, wanted: int, why: str, node: str = "") -> list[BackfillJob]:
     """Evict backfill jobs from up to `wanted` slots that have an idle spare, on `node` if given.
 
     Returns the jobs to wait for, including those that were already being evicted.
@@ -146,20 +146,20 @@ def reclaim(state: JobState, wanted: int, why: str, now_s: float, node: str = ""
     jobs = [job for place, job in state.fill.by_slot.items() if place in idle and node in ("", job.node)]
     jobs.sort(key=lambda job: (job.stage is not BackfillStage.LEAVING, job.priority, -job.number))
     for job in jobs[:wanted]:
-        _evict(state, job, why, now_s)
+        _evict(state, job, why)
     return jobs[:wanted]
 
 
-def reclaim_slot(state: JobState, node: str, slot: int, why: str, now_s: float) -> None:
+def reclaim_slot(state: JobState, node: str, slot: int, why: str) -> None:
     """Evict the backfill job, if any, from a slot whose worker is about to take a rank."""
     job = state.fill.by_slot.get((node, slot))
     if job is not None:
-        _evict(state, job, why, now_s)
+        _evict(state, job, why)
 
 
-def reclaim_all(state: JobState, why: str, now_s: float) -> None:
+def reclaim_all(state: JobState, why: str) -> None:
     for job in list(state.fill.by_slot.values()):
-        _evict(state, job, why, now_s)
+        _evict(state, job, why)
 
 
 def describe_evictions(jobs: Collection[BackfillJob]) -> str:
@@ -168,10 +168,10 @@ def describe_evictions(jobs: Collection[BackfillJob]) -> str:
     return places
 
 
-def _evict(state: JobState, job: BackfillJob, why: str, now_s: float) -> None:
+def _evict(state: JobState, job: BackfillJob, why: str) -> None:
     if job.stage is not BackfillStage.RUNNING:
         return
-    job.stage, job.leaving_since_s = BackfillStage.LEAVING, now_s
+    job.stage = BackfillStage.LEAVING
     _persist(state, job)
     state.log(f"evicting backfill job {job.number} from slot {job.slot} of {job.node}: {why}")
     state.actions.append(StopBackfill(fill=job.number, run=job.runs, node=job.node))

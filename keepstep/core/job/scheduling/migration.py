@@ -496,7 +496,7 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
     if move.target is None:
         return
     target = state.members.workers[move.target]
-    reclaim_slot(state, target.node, target.slot, f"its slot is needed for rank {rank}", now_s)
+    reclaim_slot(state, target.node, target.slot, f"its slot is needed for rank {rank}")
     occupied = (target.node, target.slot) in state.fill.by_slot
     if move.stage is MigrationStage.ASKED and target.stage is WorkerStage.IDLE and not occupied:
         move.stage, move.target_s, move.waits = MigrationStage.LENDING, now_s, ""
@@ -562,7 +562,7 @@ def _find_target(state: JobState, move: Migration, now_s: float) -> None:
         move.target = target_for(state, move.rank, trusted or candidates).number
         return
     needed = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
-    leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", now_s, move.to)
+    leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", move.to)
     starting = [w for w in state.members.starting() if w.number not in claimed and allowed(w.node, w.slot)]
     slots = [slot for slot in state.free_slots() if allowed(*slot)]
     slots.sort(key=lambda slot: (slot in on_probation, slot in state.fill.by_slot))  # also avoid evictions

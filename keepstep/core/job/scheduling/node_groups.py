@@ -139,7 +139,7 @@ def reserve_workers(
     for rank, slot in plan_recovery(state, vacant, reserved, now_s).items():
         if slot.spare is None and not has_spares and not may_start_worker(state):
             continue
-        reclaim_slot(state, slot.node, slot.slot, f"its slot is needed for rank {rank}", now_s)
+        reclaim_slot(state, slot.node, slot.slot, f"its slot is needed for rank {rank}")
         if slot.readiness is SlotReadiness.FREE:
             if not has_spares:
                 count_worker_start(state, now_s)

@@ -6,8 +6,6 @@ import enum
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.state.nodes import UNDATED
-
 MAX_QUEUED = 1000  # in the queue
 MAX_FINISHED = 100  # finished jobs kept for `keepstep fill list`
 
@@ -40,7 +38,6 @@ class BackfillJob:
     status: int | None = None
     detail: str = ""
     removed: bool = False  # do not requeue it when it stops
-    leaving_since_s: float = UNDATED
 
     @property
     def place(self) -> tuple[str, int]:

@@ -10,7 +10,7 @@ import pytest
 from keepstep.core.network.findings import Device, FabricLink
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import EMPTY, decode_summary, encode_summary, to_json
-from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
+from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_message
 from keepstep.monitor.network.matrix import FLOOR_WINDOWS, Matrix, join_reports
 from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.monitor.network.roster import MAX_MISSED_WINDOWS
@@ -168,7 +168,7 @@ def test_extreme_values_in_one_report_do_not_stop_the_others(fleet, collector):
             },
         }
         changes = dict(chosen.sample(sorted(options.items()), 3))
-        return decode_report(encode_report(with_inbound(report, **changes)))
+        return decode_report(encode_message(with_inbound(report, **changes)))
 
     for _ in range(15):
         step(fleet, collector, corrupt)
@@ -176,7 +176,7 @@ def test_extreme_values_in_one_report_do_not_stop_the_others(fleet, collector):
             to_json(collector.document(name))
         assert pairs(collector)["h2", "h4"]["p50_ns"] == pytest.approx(DELAY_NS + EXCESS_NS[1], abs=1000)
     for (plan,) in collector.plans(fleet.hosts).values():
-        decode_plan(encode_plan(plan))
+        decode_plan(encode_message(plan))
 
 
 def test_silent_host_leaves_the_mesh_and_a_departed_one_the_documents(fleet, collector):

@@ -7,7 +7,7 @@ import pytest
 
 from keepstep.errors import WireError
 from keepstep.monitor.network import encoding
-from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
+from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_message
 from keepstep.monitor.network.messages import Inbound, Outbound, ProbePlan, ProberEndpoint, Report
 
 PEER = ProberEndpoint("nöde\n", 2**64 - 1, "2001:db8::1", tuple(range(1, 17)))
@@ -34,7 +34,7 @@ REPORT = Report(
 
 
 def test_messages_survive_encoding():
-    assert decode_plan(encode_plan(PLAN)) == PLAN and decode_report(encode_report(REPORT)) == REPORT
+    assert decode_plan(encode_message(PLAN)) == PLAN and decode_report(encode_message(REPORT)) == REPORT
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_messages_survive_encoding():
 )
 def test_a_bad_plan_is_rejected_with_its_field(change, complaint):
     with pytest.raises(WireError, match=complaint):
-        decode_plan(encode_plan(replace(PLAN, **change)))
+        decode_plan(encode_message(replace(PLAN, **change)))
 
 
 @pytest.mark.parametrize(
@@ -69,12 +69,12 @@ def test_a_bad_plan_is_rejected_with_its_field(change, complaint):
 )
 def test_a_bad_report_is_rejected_with_its_field(change, complaint):
     with pytest.raises(WireError, match=complaint):
-        decode_report(encode_report(replace(REPORT, **change)))
+        decode_report(encode_message(replace(REPORT, **change)))
 
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"\xff", b"{}", b"[1,[]]", b"[" * 10**5, b"9" * 10**5, encode_plan(PLAN)],
+    [b"", b"\xff", b"{}", b"[1,[]]", b"[" * 10**5, b"9" * 10**5, encode_message(PLAN)],
     ids=["empty", "binary", "object", "version", "deep", "huge-number", "plan"],
 )
 def test_other_bytes_are_not_a_report(data):
@@ -90,13 +90,13 @@ def test_a_host_reports_each_network_once(count, complaint):
 
 def test_an_oversized_message_is_rejected():
     with pytest.raises(WireError, match="limit"):
-        decode_plan(encode_plan(PLAN) + b" " * encoding.MAX_MESSAGE_BYTES)
+        decode_plan(encode_message(PLAN) + b" " * encoding.MAX_MESSAGE_BYTES)
 
 
 def test_mutations_raise_only_wire_errors_of_one_line():
     rng, complaints = random.Random(0), []
     pieces = [b"", b"null", b"[]", b"{}", b'"\\n"', b"-", b"1e999", b"true", b",", b"0.5"]
-    for data, decode in [(encode_plan(PLAN), decode_plan), (encode_report(REPORT), decode_report)] * 1000:
+    for data, decode in [(encode_message(PLAN), decode_plan), (encode_message(REPORT), decode_report)] * 1000:
         at = rng.randrange(len(data))
         try:
             decode(data[:at] + rng.choice(pieces) + data[at + rng.randrange(3) :])

@@ -12,7 +12,7 @@ import pytest
 from keepstep.core.network.summary import DOCUMENTS, Summary
 from keepstep.monitor.network import service as service_module
 from keepstep.monitor.network.analysis import DocumentSaver
-from keepstep.monitor.network.encoding import decode_plan, encode_report
+from keepstep.monitor.network.encoding import decode_plan, encode_message
 from keepstep.monitor.network.service import CollectorService
 from tests.support.net_reports import SimulatedFleet
 from tests.support.waiting import wait_until_async
@@ -37,7 +37,7 @@ class Harness:
             raise OSError("no route")
         if host == "hangs":
             await asyncio.Event().wait()
-        return b"[1," if host == "garbage" else encode_report(self.fleet.answer(host, decode_plan(plan)))
+        return b"[1," if host == "garbage" else encode_message(self.fleet.answer(host, decode_plan(plan)))
 
     def document(self, name="diagnosis"):
         return json.loads(self.service.document(name))

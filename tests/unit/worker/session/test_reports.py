@@ -13,11 +13,12 @@ import numpy
 import pytest
 import torch
 
-from keepstep.client.step_reports import HEADER_FIELDS, read_reports
+from keepstep.client.step_reports import HEADER_FIELDS
 from keepstep.errors import UsageError
 from keepstep.wire import file_thread
 from keepstep.worker.process import output
 from keepstep.worker.session.reports import ReportWriter
+from tests.support.step_reports import read_reports
 from tests.support.waiting import wait_until
 
 

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from keepstep.monitor.network.encoding import decode_report, encode_report
+from keepstep.monitor.network.encoding import decode_report, encode_message
 from keepstep.monitor.network.probing import packets, receiver
 from tests.support.simulated_probers import DELAY_NS, KEY, World, missing
 
@@ -15,7 +15,7 @@ NONE = [0] * 16
 def measure(world, window=1):
     world.run(0, 1, 2, 3)
     source, target = world.a.reports[window], world.b.reports[window]
-    assert decode_report(encode_report(target)) == target
+    assert decode_report(encode_message(target)) == target
     return source.outbound[0].sent, target.inbound[0]
 
 
