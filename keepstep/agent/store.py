@@ -19,7 +19,7 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import StoreReply, StoreRequest
-from keepstep.wire.store_batch import pack_parts, unpack_parts
+from keepstep.wire.store_batch import batch_key, pack_parts, part_keys, unpack_parts
 
 MAX_VALUE_BYTES = 16 << 20
 MAX_KEY_CHARS = 4096
@@ -177,7 +177,7 @@ class GenerationStore:
         blocking = request if is_meeting else self._gather(request)
         reply = self._blocking(blocking, answer)
         if is_last and request.discard and isinstance(reply, StoreReply):
-            parts = [] if is_meeting else [f"{key}{part}" for part in range(request.amount)]
+            parts = () if is_meeting else part_keys(key, request.amount)
             for used in (counter, *blocking.keys, *parts):
                 self._drop(used)
         return reply
@@ -188,9 +188,9 @@ class GenerationStore:
         The combined value is built once. Looking up every part for every rank would be quadratic.
         """
         prefix, count = request.keys[0], request.amount
-        combined = f"{prefix}*{count}"
+        combined = batch_key(prefix, count)
         if combined not in self._values and combined not in self._gathering:
-            keys = tuple(f"{prefix}{part}" for part in range(count))
+            keys = part_keys(prefix, count)
 
             def gathered(reply: StoreReply) -> None:
                 self._gathering.pop(combined, None)

@@ -35,3 +35,13 @@ def unpack_parts(data: bytes) -> tuple[bytes, ...]:
     if not reader.eof or at != len(plain):
         raise WireError("the batch of store values is truncated")
     return tuple(parts)
+
+
+def part_keys(prefix: str, count: int) -> tuple[str, ...]:
+    """Return the keys that a `gather` reads."""
+    return tuple(f"{prefix}{part}" for part in range(count))
+
+
+def batch_key(prefix: str, count: int) -> str:
+    """Return the key under which the agent keeps the batch of a `gather`."""
+    return f"{prefix}*{count}"

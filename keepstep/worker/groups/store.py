@@ -25,7 +25,7 @@ from keepstep import clock
 from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.wire import codec
 from keepstep.wire.messages import StoreReply, StoreRequest
-from keepstep.wire.store_batch import pack_parts, unpack_parts
+from keepstep.wire.store_batch import batch_key, pack_parts, part_keys, unpack_parts
 from keepstep.wire.transport import framing
 from keepstep.worker.groups.gloo import GlooAddresses
 
@@ -466,8 +466,11 @@ class AgentStore(dist.Store):
         self._request("delete", [name for key in keys for name in (key, f"{key}/writers")])
 
     def delete_gathered(self, prefix: str, count: int) -> None:
-        """Delete the keys of a `gather`, complete or not, and the batch that the agent has made of them."""
-        self._request("delete", [f"{prefix}*{count}", *(f"{prefix}{part}" for part in range(count))])
+        """Delete the keys of a `gather`, complete or not, and the batch that the agent has made of them.
+
+        `discard` cannot do this if only one rank gathers, or if none does because a part is missing.
+        """
+        self._request("delete", [batch_key(prefix, count), *part_keys(prefix, count)])
 
     def get_within(self, key: str, timeout_s: float) -> bytes:
         """Return the value of `key`. Raises TimeoutError if it is not set within `timeout_s` seconds."""
