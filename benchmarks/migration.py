@@ -95,7 +95,7 @@ class Result:
     size: Size
     moves: list[Migration] = field(default_factory=list)
     identical: bool = False
-    difference: str = ""
+    difference: str | None = None
     recomputed: int = 0
     lost: int = 0
 

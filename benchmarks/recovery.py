@@ -94,7 +94,7 @@ class Result:
     series: Series
     times_s: dict[str, list[float]] = field(default_factory=dict)
     identical: bool = False
-    difference: str = ""
+    difference: str | None = None
     committed_steps_lost: int = 0
     recomputed_most: int = 0
     repeated: int = 0

@@ -149,9 +149,8 @@ class CheckpointService:
                     checkpoints.discard(directory, name)
             case RecordProgress(progress=progress):
                 write_progress(directory, progress, self._spec.run)
-                if (
-                    progress.state == "running"
-                ):  # the directory may have been full at the start, or emptied since
+                if progress.state == "running":
+                    # The directory may have been full at the start, or emptied since.
                     self._create_key(directory)
         return None
 

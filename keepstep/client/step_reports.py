@@ -113,12 +113,12 @@ class ReportReader:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunComparison:
-    """The result of a bit-for-bit comparison of two runs. `difference` is empty if they are identical."""
+    """The result of a bit-for-bit comparison of two runs. `difference` is None if they are identical."""
 
     identical: bool
     steps: int
     ranks: int
-    difference: str = ""
+    difference: str | None = None
 
 
 def compare(reference: RunReports, run: RunReports) -> RunComparison:
@@ -129,7 +129,7 @@ def compare(reference: RunReports, run: RunReports) -> RunComparison:
     ranks = reference.ranks()
     steps = min((len(reference.counted(rank)) for rank in ranks), default=0)
     difference = _first_difference(reference, run)
-    return RunComparison(identical=not difference, steps=steps, ranks=len(ranks), difference=difference)
+    return RunComparison(identical=difference is None, steps=steps, ranks=len(ranks), difference=difference)
 
 
 def float_bits(value: float) -> bytes:
@@ -141,7 +141,7 @@ def _bits(values: Mapping[str, float]) -> dict[str, bytes]:
     return {name: float_bits(value) for name, value in values.items()}
 
 
-def _first_difference(reference: RunReports, run: RunReports) -> str:
+def _first_difference(reference: RunReports, run: RunReports) -> str | None:
     if not reference.lines:
         return "the baseline run reported nothing"
     if reference.ranks() != run.ranks():
@@ -162,7 +162,7 @@ def _first_difference(reference: RunReports, run: RunReports) -> str:
         if mine.digest != other.digest or mine.step != other.step:
             names = [name for name, digest in mine.tensors.items() if other.tensors.get(name) != digest]
             return f"final state of rank {rank} differs: {names[0] if names else 'digest'}"
-    return ""
+    return None
 
 
 def kill_to_next_new_step_s(reports: RunReports, rank: int, killed_at_s: float) -> float | None:

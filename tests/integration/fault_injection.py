@@ -104,7 +104,7 @@ class ScenarioResult:
     """
 
     injected: list[Injection]
-    difference: str
+    difference: str | None
     missed: list[str] = field(default_factory=list)  # faults that hit at the wrong point
     incidents: list[dict[str, Any]] = field(default_factory=list)
 
@@ -118,7 +118,7 @@ class JobResult:
     failure: str = ""
     output: str = ""  # the tail of the console output
     console: str = ""  # the full console output
-    difference: str = ""
+    difference: str | None = None
     incidents: list[dict[str, Any]] = field(default_factory=list)
     false_positives: list[int] = field(default_factory=list)
 

@@ -333,13 +333,13 @@ def _warned_of_fault(record: FailureRecord) -> bool:
     return bool(record.health) and meaning_of(record.health) is Meaning.FAULT
 
 
-def _kernel_fault(record: FailureRecord) -> str:
-    """Return the first kernel log line that shows a hardware fault, or ""."""
+def _kernel_fault(record: FailureRecord) -> str | None:
+    """Return the first kernel log line that shows a hardware fault, or None."""
     for line in record.kernel:
         xid = _XID.search(line)
         if (xid and int(xid[1]) not in APPLICATION) or _HARDWARE_ERROR.search(line):
             return line
-    return ""
+    return None
 
 
 def _torn_down(record: FailureRecord) -> bool:

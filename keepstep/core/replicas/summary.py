@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.core.replicas.table import DIFFERS, PER_RANK
-from keepstep.core.text import name_ranks, numbers, size
+from keepstep.core.text import counted, name_ranks, numbers, size
 
 _MIN_REPORTED_BYTES = 100_000
 
@@ -46,7 +46,7 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     elif records["tensors"]:
         count = records["tensors"]
         parts.append(
-            f"per-rank state: {count} tensor{'s' * (count != 1)} and values ({size(records['bytes'])}) "
+            f"per-rank state: {counted(count, 'tensor')} and values ({size(records['bytes'])}) "
             "without a replica, saved in state records"
         )
     colocated = (
@@ -78,7 +78,7 @@ def _copies(table: Mapping[str, Any]) -> str:
     count = f"{least} live copies" if least == most else f"{least} to {most} live copies"
     subject = "with" if shards == 1 else "every shard has"
     racks = min((len(row["racks"]) for row in table["shards"]), default=0)
-    where = f"{nodes} node{'s' * (nodes != 1)}" + (f" in {racks} racks" if racks > 1 else "")
+    where = counted(nodes, "node") + (f" in {racks} racks" if racks > 1 else "")
     return f"{subject} {count} on {where}"
 
 

@@ -22,9 +22,8 @@ UNPROTECTED_VARIABLE = "KEEPSTEP_UNPROTECTED"  # set for the workers that run on
 GROUP_SETUP_FAILED = "Keepstep's setup of a process group failed"
 SELF_TEST_FAILED = "self-test failed: "  # starts the line in which a part of the self-test gives its reason
 RECORD_INPUTS_VARIABLE = "KEEPSTEP_RECORD_INPUTS"  # set for the workers of a job that saves checkpoints
-MLFLOW_RUNS_VARIABLE = (
-    "KEEPSTEP_MLFLOW_RUNS"  # the IDs of the runs that Lightning's first process has created
-)
+# The IDs of the runs that Lightning's first process has created.
+MLFLOW_RUNS_VARIABLE = "KEEPSTEP_MLFLOW_RUNS"
 IDENTITY_PIPE_VARIABLE = "KEEPSTEP_IDENTITY_PIPE"  # where a prestarted process learns which worker it is
 # Passes `SchedulerVariables.strides`, as JSON, to the processes that do not know their rank yet.
 NODE_STRIDES_VARIABLE = "KEEPSTEP_NODE_STRIDES"

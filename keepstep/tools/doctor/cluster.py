@@ -11,7 +11,7 @@ from typing import Any
 
 from keepstep.client.connect import NotReachable, check_agent_reachable, connection_to, probe_controller
 from keepstep.config.addresses import Endpoint
-from keepstep.core.text import size
+from keepstep.core.text import counted, size
 from keepstep.errors import UsageError
 from keepstep.tools.doctor.host import Check, Outcome
 from keepstep.wire.transport.tls import TlsFiles
@@ -127,7 +127,7 @@ def _ahead(ahead_s: float, error_s: float) -> str:
 
 def _links(links: Sequence[dict[str, Any]], nodes: int) -> Iterator[Check]:
     if not links:
-        yield Check("network", "ok", f"{nodes} node{'s' * (nodes != 1)}: there is no link to measure")
+        yield Check("network", "ok", f"{counted(nodes, 'node')}: there is no link to measure")
         return
     rates = [link["bytes_per_s"] for link in links if link["bytes_per_s"]]
     middle = statistics.median(rates) if rates else 0.0

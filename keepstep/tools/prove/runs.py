@@ -17,6 +17,7 @@ from typing import Any
 
 from keepstep.client.step_reports import recomputation
 from keepstep.core.faults import NAN_FAULT, Fault
+from keepstep.core.text import counted
 from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
@@ -423,8 +424,8 @@ def _describe_missed(proof: Proof) -> list[str]:
 
 def _describe_cost(proof: Proof) -> str:
     return (
-        f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
-        f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
+        f"{counted(len(proof.incidents), 'incident')}, "
+        f"{counted(proof.committed_steps_lost, 'committed step')} lost, {proof.recomputed_steps} recomputed"
     )
 
 

@@ -71,7 +71,7 @@ def test_partial_line_is_read_once_complete(tmp_path: Path) -> None:
 
 def test_equal_runs_are_identical(tmp_path: Path) -> None:
     compared = compare(two_ranks(tmp_path / "a"), two_ranks(tmp_path / "b"))
-    assert (compared.identical, compared.steps, compared.ranks, compared.difference) == (True, 2, 2, "")
+    assert (compared.identical, compared.steps, compared.ranks, compared.difference) == (True, 2, 2, None)
 
 
 def test_one_bit_difference_in_a_loss_is_detected(tmp_path: Path) -> None:

@@ -6,9 +6,8 @@ from dataclasses import dataclass, field
 
 from keepstep.core.state.scheduling.probation import Probations
 
-UNAVAILABLE = (
-    "unavailable"  # in the status, the readiness of a spare whose node is drained or does not respond
-)
+# In the status, the readiness of a spare whose node is drained or does not respond.
+UNAVAILABLE = "unavailable"
 FIRST_PAUSE_S = 15.0
 MAX_PAUSE_S = 600.0
 
