@@ -126,7 +126,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "checkpoint_node": state.checkpoints.node,
         "verification": _verification(state),
         "rehearsal": state.rehearsal.body() if state.rehearsal else None,
-        "can_rehearse": why_reject_rehearsal(state) is None,
+        "can_rehearse": why_reject_rehearsal(state, protection_status) is None,
         "notices": list(state.verification.notices),
         "protection": {
             "on": protection_status.on,

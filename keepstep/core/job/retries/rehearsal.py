@@ -13,6 +13,7 @@ from keepstep.core.job.checkpointing.saving import REQUEST_REPEAT_S
 from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.mirrors import decision_pending
 from keepstep.core.job.protection.protection_status import reported_protection
+from keepstep.core.job.protection.self_checks import Protection
 from keepstep.core.job.retries.repeat import repeat_step, why_not_repeatable
 from keepstep.core.state.incident import REHEARSAL, Incident
 from keepstep.core.state.job_state import JobState
@@ -21,8 +22,11 @@ from keepstep.core.state.protection.rehearsal import Rehearsal, RehearsalStage
 from keepstep.core.text import name_ranks
 
 
-def why_reject_rehearsal(state: JobState) -> str | None:
-    """Return why a rehearsal would be rejected, or None."""
+def why_reject_rehearsal(state: JobState, protection: Protection | None = None) -> str | None:
+    """Return why a rehearsal would be rejected, or None.
+
+    Every status asks this. It passes its `reported_protection`, because computing that scans the ranks' checks.
+    """
     latest = state.rehearsal
     if latest is not None and latest.stage.is_active:
         return f"rehearsal {latest.number} is still under way"
@@ -30,7 +34,7 @@ def why_reject_rehearsal(state: JobState) -> str | None:
         return f"rehearsal {latest.number} has changed the training, and so would another"
     if state.generations and not state.transparent:
         return "a rehearsal needs transparent mode, but the script calls keepstep.init()"
-    return _why_busy(state) or _why_unsafe(state)
+    return _why_busy(state) or _why_unsafe(state, protection or reported_protection(state))
 
 
 def _why_busy(state: JobState) -> str | None:
@@ -49,9 +53,8 @@ def _why_busy(state: JobState) -> str | None:
     return None if drained is None else f"node {drained} is being drained"
 
 
-def _why_unsafe(state: JobState) -> str | None:
+def _why_unsafe(state: JobState, protection: Protection) -> str | None:
     """Return why a restart of all ranks could fail, or change the training."""
-    protection = reported_protection(state)
     if not (protection.on or protection.starting):
         return f"protection is off ({protection.reason})"
     is_described = len(state.protection.shards) == state.config.world_size and not decision_pending(state)
@@ -106,7 +109,7 @@ def advance_rehearsal(state: JobState, now_s: float) -> None:
     if rehearsal is None or not rehearsal.stage.can_be_canceled:
         return
     checkpoints = state.checkpoints
-    if why := _why_busy(state) or _why_unsafe(state):
+    if why := _why_busy(state) or _why_unsafe(state, reported_protection(state)):
         _cancel(state, rehearsal, why)
     elif now_s >= rehearsal.until_s:
         _cancel(

@@ -5,9 +5,12 @@ import pytest
 from keepstep.client.views.status import summary_lines
 from keepstep.core import events
 from keepstep.core.actions import CancelRehearsal, SaveCheckpoint, SignalRehearsal
+from keepstep.core.job import status
+from keepstep.core.job.retries.rehearsal import why_reject_rehearsal
 from keepstep.core.repeated_step import StepComparison
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
+from tests.support.work import lines_run
 from tests.unit.core import harness, transparent_job
 from tests.unit.core.accounting.test_guarantee import only
 from tests.unit.core.harness import of
@@ -240,3 +243,19 @@ def test_lost_steps_count_against_the_guarantee():
     job.send(events.RestoreFailed(worker=job.generation.ranks[0], rank=0, reason="no class", retry=False))
     assert result(job).startswith("failed") and "6 steps lost" in result(job)
     assert only(job).counted and only(job).supported and not only(job).resolved
+
+
+def test_status_learns_whether_it_can_rehearse_without_scanning_the_ranks(monkeypatch):
+    work = []
+    monkeypatch.setattr(
+        status,
+        "why_reject_rehearsal",
+        lambda *args: work.append(lines_run(lambda: why_reject_rehearsal(*args))),
+    )
+    for size in (2, 32):
+        job = with_shards("a" * size)
+        job.machine.state.protection.self_checks = {worker: {} for worker in range(size)}  # they pass again
+        assert job.machine.rejection_reason(REQUEST) is None
+        job.machine.snapshot(0)
+    small, large = work
+    assert large == small
