@@ -29,7 +29,9 @@ class NodeDrainer:
         leave: Callable[[str], None],
         holds_mirrors: Callable[[], bool],
     ) -> None:
-        self.done = False  # whether all ranks had migrated when the agent left
+        self.done = False  # whether no rank ran here when the agent left
+        # Whether that is because all had migrated. If every node gets the signal, they stop instead.
+        self.has_migrated = False
         self._leave = leave
         self._holds_mirrors = holds_mirrors
         self._workers = workers
@@ -52,12 +54,16 @@ class NodeDrainer:
     async def run(self, node: str, reason: str, grace_s: float) -> None:
         """Leave the job once the node is drained, or after `grace_s` seconds."""
         until_s = clock.running_s() + grace_s
+        members = self._members()
+        donors = self._donors()
         if self._is_needed():
             self._reason = reason
             self.resend(node)
         while self._is_needed() and clock.running_s() < until_s:
             await asyncio.sleep(POLL_INTERVAL_S)
+            donors |= self._donors()
         self.done = self.empty
+        self.has_migrated = self.done and bool(members) and members <= donors
         self._leave(reason)
 
     def _is_needed(self) -> bool:
@@ -66,6 +72,13 @@ class NodeDrainer:
     @property
     def empty(self) -> bool:
         """Whether no live worker here is in the latest generation. A donor counts until it retires."""
+        return not self._members()
+
+    def _members(self) -> set[int]:
         newest = self._announcements.newest
         members = () if newest is None else newest.generation.members
-        return not any(worker.number in members for worker in self._workers.living())
+        return {worker.number for worker in self._workers.living() if worker.number in members}
+
+    def _donors(self) -> set[int]:
+        newest = self._announcements.newest
+        return set() if newest is None else set(newest.generation.donors)

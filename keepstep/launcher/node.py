@@ -114,7 +114,7 @@ class NodeExit:
         ended = agent.ended
         if ended is None:
             assert self.stop_signal is not None
-            where = ", and its ranks were migrated" if agent.draining.done else ""
+            where = ", and its ranks were migrated" if agent.draining.has_migrated else ""
             log_line(f"{name} has left the job after {self.stop_signal.name}{where}")
             return self._node.drained_exit_code if agent.draining.done else 128 + self.stop_signal
         log_line(f"job {job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": "))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,6 +10,8 @@ import pytest
 
 from keepstep.agent.draining import NodeDrainer
 from keepstep.core.actions import SweepMirrors
+from keepstep.core.state.generations import planned_generation
+from keepstep.core.types import Generation
 from keepstep.wire.mirrors import MirrorEntry
 from tests.unit.agent.peers.cluster import Cluster, run
 
@@ -40,3 +43,31 @@ def test_drain_waits_for_the_mirror_of_a_moved_rank(
         assert drainer.done and len(sent) == 1 and reasons == ["SIGTERM"]
 
     run(tmp_path, scenario, "a", "b")
+
+
+@pytest.mark.parametrize(
+    ("here", "targets", "has_migrated"),
+    [((0, 1), {0: 2, 1: 3}, True), ((0, 1), {0: 2}, False), ((0, 1), {}, False), ((7,), {}, False)],
+    ids=["all migrate", "one stops", "all stop", "only a spare"],
+)
+def test_ranks_that_have_only_exited_are_not_called_migrated(
+    here: tuple[int, ...], targets: dict[int, int], has_migrated: bool
+) -> None:
+    living = [SimpleNamespace(number=number) for number in here]
+    newest = SimpleNamespace(generation=Generation(number=0, ranks=(0, 1)))
+
+    def respond() -> None:
+        if targets:
+            newest.generation = planned_generation(newest.generation, targets)
+        living.clear()
+
+    drainer = NodeDrainer(
+        SimpleNamespace(living=lambda: living),
+        SimpleNamespace(newest=newest),
+        send=lambda _: asyncio.get_running_loop().call_soon(respond),
+        leave=lambda _: None,
+        holds_mirrors=lambda: False,
+    )
+    asyncio.run(drainer.run("a", "SIGTERM", 60.0))
+    assert drainer.done
+    assert drainer.has_migrated == has_migrated
