@@ -22,16 +22,11 @@ class EndCause(enum.StrEnum):
 
     TIME_LIMIT = "time_limit"
     PREEMPTED = "preempted"
-    NODES_MISSING = (
-        "nodes_missing"  # Keepstep has stopped a Slurm job without nodes or without its batch host
-    )
+    NODES_MISSING = "nodes_missing"  # a Slurm job has no nodes, or has lost its batch host
     AGENT_FAILED = "agent_failed"
     CHECKPOINTS_UNLOADABLE = "checkpoints_unloadable"
     STORAGE_FAILED = "storage_failed"
 
 
-STOP_CAUSES = (
-    EndCause.TIME_LIMIT,
-    EndCause.PREEMPTED,
-    EndCause.NODES_MISSING,
-)  # a stop request may give these
+# A stop request may give these.
+STOP_CAUSES = (EndCause.TIME_LIMIT, EndCause.PREEMPTED, EndCause.NODES_MISSING)

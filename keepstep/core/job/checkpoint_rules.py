@@ -48,7 +48,7 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
             _checkpoint_rejected(state, event, now_s)
         case events.OwnCheckpointChecked():
             if reason := own_checkpoints.own_checkpoint_checked(state, event, now_s):
-                discard_ranks(state, reason, now_s)
+                discard_ranks(state, reason)
         case events.SignalDeferred():
             signals.signal_deferred(state, event, now_s)
         case events.NodeSignalled():
@@ -95,7 +95,7 @@ def _checkpoint_rejected(state: JobState, event: events.CheckpointRejected, now_
         state.end_or_resize(EXIT_USAGE, reason + hint, now_s, by="usage")
         return
     resuming.reject(state, event.name, f"rank {state.rank_of(event.worker)}: {event.reason}")
-    discard_ranks(state, f"checkpoint {event.name} is damaged", now_s)
+    discard_ranks(state, f"checkpoint {event.name} is damaged")
 
 
 def advance_checkpoints(state: JobState, now_s: float) -> None:

@@ -74,10 +74,10 @@ def restart_all_ranks(
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
     state.log(f"{state.incident.without_causes(reason)}: restarting all ranks from {origin}", "warning")
-    discard_ranks(state, reason, now_s)
+    discard_ranks(state, reason)
 
 
-def discard_ranks(state: JobState, reason: str, now_s: float, *, keeps_candidates: bool = False) -> None:
+def discard_ranks(state: JobState, reason: str, *, keeps_candidates: bool = False) -> None:
     """Kill the workers that hold state. A fresh generation follows."""
     prepare_rollback(state, keeps_candidates=keeps_candidates)
     state.lifecycle.restart()
@@ -108,7 +108,7 @@ def restart_with_size(state: JobState, size: int, reason: str, now_s: float, gra
     state.log(f"{reason}: {verb} all ranks on {describe_size(state, size)}", "warning")
     for worker in state.members.active():
         state.kill(worker.number, reason, grace_s)
-    discard_ranks(state, reason, now_s)
+    discard_ranks(state, reason)
     state.set_world_size(size)
 
 

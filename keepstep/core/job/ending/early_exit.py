@@ -31,7 +31,7 @@ def end_or_check_again(state: JobState, exit_code: int, reason: str, now_s: floa
         f"the script has left at step {step}, perhaps on the time limit of the saved run: "
         "checking whether it continues from a checkpoint of its own"
     )
-    discard_ranks(state, "the script has left right after the resume", now_s)
+    discard_ranks(state, "the script has left right after the resume")
     postpone_exit(state, early_exit)
 
 

@@ -81,7 +81,7 @@ def _retry_resume(state: JobState, worker: Worker, summary: str, now_s: float) -
         state.end(EXIT_TEMPFAIL, reason, now_s, cause=EndCause.STORAGE_FAILED)
     else:
         # A new listing during the outage might find no checkpoint, and the job would start from step 0.
-        discard_ranks(state, "a warm-up has failed on storage", now_s, keeps_candidates=True)
+        discard_ranks(state, "a warm-up has failed on storage", keeps_candidates=True)
 
 
 def _record_failure(

@@ -20,6 +20,7 @@ from keepstep.core.events import (
     UsageRejected,
     WorkerIdle,
 )
+from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.earlier_ledgers import EntryUpgrader
 from keepstep.core.state.scheduling.migrations import POLICY
@@ -183,6 +184,15 @@ def test_new_controller_keeps_the_decision_behind_an_incident(signal, edit):
     job.send(ALERT)
     assert [note.get("decision", 1) for note in job.persisted("note") if note["about"] == "policy"] == [1, 2]
     assert summary(recovered(job)) == FAULT
+
+
+def test_new_controller_keeps_the_cause_of_an_end_that_awaits_its_save():
+    job = checkpointing_job.training()
+    job.state.actions = job.past
+    give_up(job.state, 75, "an outage", job.now_s, cause=EndCause.STORAGE_FAILED)
+    later = Job(JobMachine.resume(job.machine.config, edited(job, reword).past))
+    ended(later, AgentJoined(node="node0", slots=2, workers=(0, 1)))
+    assert later.persisted("end")[0]["cause"] == "storage_failed"
 
 
 def test_victim_in_a_releases_note_is_upgraded():

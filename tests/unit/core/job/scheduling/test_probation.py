@@ -11,6 +11,7 @@ from keepstep.core.events import (
     DrainRequested,
     HeartbeatMissed,
     HeartbeatResumed,
+    LeaveAnnounced,
     LinkMeasured,
     SignalSeen,
     SpareChecked,
@@ -346,3 +347,10 @@ def test_measurements_of_several_slow_spares_come_to_an_end():
         pending += of(MeasureLink, job.send(LinkMeasured(node=link.node, to=link.to, bytes_per_s=1_000_000)))
     assert (measured.count("s"), measured.count("t")) == (2, 2)
     assert job.machine.state.spare_pool.links.good == {"s", "t"}
+
+
+def test_node_on_probation_that_shuts_down_is_leaving():
+    job = running()
+    show(job, FLAPS)
+    job.send(LeaveAnnounced(node="b", reason="SIGTERM"))
+    assert job.machine.snapshot()["leaving"] == ["b"]
