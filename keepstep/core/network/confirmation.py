@@ -38,7 +38,7 @@ class _Suspect:
     clean: int = 0
 
 
-class Confirmation:
+class FindingTracker:
     """Tracks findings over windows. The windows must not share probes, or one accident would count twice."""
 
     def __init__(self) -> None:

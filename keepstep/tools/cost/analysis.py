@@ -46,7 +46,7 @@ def _dropping(strategy: Strategy, mttf_h: float) -> float:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class StrategyRow:
     """The annual figures of one strategy. `job_h` is the expected job duration, if a length was given."""
 
     strategy: Strategy
@@ -87,7 +87,7 @@ class CostAnalysis:
 
     inputs: Inputs
     deviations: Deviations
-    rows: tuple[Row, ...]
+    rows: tuple[StrategyRow, ...]
     spares: tuple[Spares, ...]
     sensitivities: tuple[Sensitivity, ...]
     quoted: dict[float, float]  # goodput -> the mean time to failure that results in it
@@ -95,7 +95,7 @@ class CostAnalysis:
     assumptions: tuple[str, ...] = ()  # how the failure rate and the measured inputs were obtained
     trace: Trace | None = None
 
-    def row(self, key: str) -> Row | None:
+    def row(self, key: str) -> StrategyRow | None:
         return next((row for row in self.rows if row.strategy.key == key), None)
 
 
@@ -107,7 +107,7 @@ def analyse(
     for strategy in strategies(inputs):
         share = goodput(strategy, inputs)
         rows.append(
-            Row(
+            StrategyRow(
                 strategy=strategy,
                 goodput=share,
                 simulated=simulate(

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from keepstep.core.network.confirmation import Confirmation, Identity, identity
+from keepstep.core.network.confirmation import FindingTracker, Identity, identity
 from keepstep.core.network.findings import NetworkFinding
 from keepstep.monitor.network.diagnosis.delays import Delays
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
@@ -24,8 +24,8 @@ class Localiser:
         self._table = FlowTable(counters=len(Counts._fields))
         self._background = BACKGROUND
         self._windows = 0
-        self._by_window = Confirmation()
-        self._by_block = Confirmation()
+        self._by_window = FindingTracker()
+        self._by_block = FindingTracker()
 
     @property
     def confirmed(self) -> list[NetworkFinding]:

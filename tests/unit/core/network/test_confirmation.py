@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from keepstep.core.network.confirmation import EXPIRE_WINDOWS, Confirmation, identity
+from keepstep.core.network.confirmation import EXPIRE_WINDOWS, FindingTracker, identity
 from keepstep.core.network.findings import Device, NetworkFinding
 
 
@@ -20,7 +20,7 @@ def finding(symptom="loss", name="spine0"):
 
 
 def confirmed():
-    confirmation = Confirmation()
+    confirmation = FindingTracker()
     assert confirmation.update([finding(), finding()]) == []
     assert confirmation.unconfirmed == [finding()]
     assert [found.windows for found in confirmation.update([finding()])] == [2]
@@ -29,7 +29,7 @@ def confirmed():
 
 
 def test_windows_must_be_consecutive_and_agree():
-    confirmation = Confirmation()
+    confirmation = FindingTracker()
     for window in (
         [finding()],
         [],
@@ -59,7 +59,7 @@ def test_undecided_windows_hold_a_finding_until_it_expires():
 
 def test_a_weaker_window_does_not_bring_back_an_alternative():
     a, b, c = (Device(name, "switch") for name in "abc")
-    confirmation = Confirmation()
+    confirmation = FindingTracker()
     for alternatives in ((a, b), (b, c), (a, b, c)):
         found = confirmation.update([replace(finding(), alternatives=alternatives)])
     assert [one.alternatives for one in found] == [(b,)]

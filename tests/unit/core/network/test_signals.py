@@ -12,7 +12,7 @@ from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.actions import Persist, StartWorker
 from keepstep.core.events import AgentJoined, MigrationRequested, NetworkRated, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.network.confirmation import Confirmation
+from keepstep.core.network.confirmation import FindingTracker
 from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding, Symptom
 from keepstep.core.network.signals import MAX_DETAIL_CHARS, NetworkSignals, impairments
 from keepstep.core.policy.engine import signal_body
@@ -100,7 +100,7 @@ def test_a_bad_uplink_drains_its_host_once(found: NetworkFinding) -> None:
 def test_an_outage_across_the_end_of_one_long_window_drains_nothing(
     lossy_windows: int, drained: list
 ) -> None:
-    job, confirmation = MonitoredJob(), Confirmation()
+    job, confirmation = MonitoredJob(), FindingTracker()
     for window in range(5):
         job.observe(*confirmation.update([finding(up("n1"))] if window < lossy_windows else []), windows=1)
         job.advance_time(7.0)
