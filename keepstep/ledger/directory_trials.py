@@ -20,6 +20,7 @@ from pathlib import Path
 from keepstep.checkpoint import layout, signing
 from keepstep.core.directories import SECRET_VARIABLE, DirectoryTrial
 from keepstep.errors import KeepstepError
+from keepstep.ledger.rundir import refresh_names
 
 TIMEOUT_S = 20.0
 _DATA = b"Keepstep is trying this directory.\n"
@@ -81,7 +82,8 @@ def try_checkpoint_directory(
             if creates:
                 directory.mkdir(parents=True, exist_ok=True)
         with _operation("opening the directory"):
-            if not _exists_on_server(directory):
+            refresh_names(directory)
+            if not directory.exists():
                 reason = f"{directory} does not exist. Mount the same file system on all nodes"
                 return DirectoryTrial(checkpoint_problem=reason)
         with _tried_file(directory) as file:
@@ -123,18 +125,6 @@ def remove_trials(directory: Path) -> None:
                 (directory / name).unlink()
             except OSError:
                 shutil.rmtree(directory / name, ignore_errors=True)
-
-
-def _exists_on_server(directory: Path) -> bool:
-    """NFS caches a name's absence for up to a minute, but asks the server when that name is to be created."""
-    for folder in (*reversed(directory.parents), directory):
-        if not folder.exists():
-            with contextlib.suppress(OSError):
-                folder.mkdir()
-                folder.rmdir()
-            if not folder.exists():
-                return False
-    return True
 
 
 @contextlib.contextmanager

@@ -6,7 +6,6 @@ ends), logs/, reports/, evidence/.
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import pwd
@@ -17,23 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.inputs.storage_errnos import STORAGE_ERRNOS
 from keepstep.wire.identity import pid_scope
 from keepstep.wire.transport.tls import TlsFiles
 
 DEFAULT_PARENT = Path("keepstep-runs")
 _PARTS = ("logs", "reports", "evidence")
-_STORAGE_ERRNOS = frozenset(
-    {
-        errno.EIO,
-        errno.ESTALE,
-        errno.ENOSPC,
-        errno.EDQUOT,
-        errno.EROFS,
-        errno.ETIMEDOUT,
-        errno.ENOTCONN,
-        errno.ESHUTDOWN,
-    }
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +214,7 @@ def refresh_names(folder: Path) -> None:
 def is_storage_failure(error: BaseException | None) -> bool:
     """Return whether full or failing storage is among the causes of an error, so that a later attempt may succeed."""
     while error is not None:
-        if isinstance(error, OSError) and error.errno in _STORAGE_ERRNOS:
+        if isinstance(error, OSError) and error.errno in STORAGE_ERRNOS:
             return True
         if getattr(error, "sqlite_errorname", "").startswith(
             ("SQLITE_IOERR", "SQLITE_FULL", "SQLITE_CANTOPEN")
