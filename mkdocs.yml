@@ -108,67 +108,67 @@ nav:
       - reference/run-directory.md
       - reference/guarantee.md
   - Scripts in detail:
-      - reference/protection.md
-      - reference/restored-state.md
-      - reference/loaders.md
-      - reference/sandbox.md
-      - reference/file-operations.md
-      - reference/changed-files.md
-      - reference/trackers.md
-      - reference/services.md
-      - reference/vllm.md
-      - reference/launch-commands.md
+      - reference/scripts/protection.md
+      - reference/scripts/restored-state.md
+      - reference/scripts/loaders.md
+      - reference/scripts/sandbox.md
+      - reference/scripts/file-operations.md
+      - reference/scripts/changed-files.md
+      - reference/scripts/trackers.md
+      - reference/scripts/services.md
+      - reference/scripts/vllm.md
+      - reference/scripts/launch-commands.md
   - Recovery in detail:
-      - reference/placement.md
-      - reference/spare-startup.md
-      - reference/backfill.md
-      - reference/mirrors.md
-      - reference/script-restarts.md
-      - reference/nan-retries.md
+      - reference/recovery/placement.md
+      - reference/recovery/spare-startup.md
+      - reference/recovery/backfill.md
+      - reference/recovery/mirrors.md
+      - reference/recovery/script-restarts.md
+      - reference/recovery/nan-retries.md
   - Checks in detail:
-      - reference/prove.md
-      - reference/drills.md
-      - reference/repeated-steps.md
-      - reference/diagnostics.md
+      - reference/checks/prove.md
+      - reference/checks/drills.md
+      - reference/checks/repeated-steps.md
+      - reference/checks/diagnostics.md
   - Checkpoints in detail:
-      - reference/saving.md
-      - reference/resuming.md
-      - reference/resume-changes.md
-      - reference/exporting.md
+      - reference/checkpoints/saving.md
+      - reference/checkpoints/resuming.md
+      - reference/checkpoints/resume-changes.md
+      - reference/checkpoints/exporting.md
   - GPUs in detail:
-      - reference/gpu-assignment.md
-      - reference/gpu-costs.md
-      - reference/cuda-graphs.md
-      - reference/nccl.md
+      - reference/gpus/gpu-assignment.md
+      - reference/gpus/gpu-costs.md
+      - reference/gpus/cuda-graphs.md
+      - reference/gpus/nccl.md
   - Operation in detail:
-      - reference/incident-evidence.md
-      - reference/dashboard.md
-      - reference/exceptions.md
-      - reference/storage-outages.md
-      - reference/migration-rules.md
-      - reference/exclusions.md
-      - reference/resize-rules.md
-      - reference/fleet-monitor.md
+      - reference/operation/incident-evidence.md
+      - reference/operation/dashboard.md
+      - reference/operation/exceptions.md
+      - reference/operation/storage-outages.md
+      - reference/operation/migration-rules.md
+      - reference/operation/exclusions.md
+      - reference/operation/resize-rules.md
+      - reference/operation/fleet-monitor.md
   - Deployment in detail:
-      - reference/sizing-formulas.md
-      - reference/host-memory.md
-      - reference/addresses.md
-      - reference/failover.md
-      - reference/listeners.md
-      - reference/webhooks.md
-      - reference/earlier-releases.md
+      - reference/deployment/sizing-formulas.md
+      - reference/deployment/host-memory.md
+      - reference/deployment/addresses.md
+      - reference/deployment/failover.md
+      - reference/deployment/listeners.md
+      - reference/deployment/webhooks.md
+      - reference/deployment/earlier-releases.md
   - Schedulers in detail:
-      - reference/slurm-submit.md
-      - reference/slurm-srun.md
-      - reference/slurm-variables.md
-      - reference/slurm-preemption.md
-      - reference/kubernetes-jobs.md
-      - reference/pod-templates.md
+      - reference/schedulers/slurm-submit.md
+      - reference/schedulers/slurm-srun.md
+      - reference/schedulers/slurm-variables.md
+      - reference/schedulers/slurm-preemption.md
+      - reference/schedulers/kubernetes-jobs.md
+      - reference/schedulers/pod-templates.md
   - Model-aware mode in detail:
-      - reference/model-aware-loops.md
-      - reference/registered-state.md
-      - reference/loader-state.md
-      - reference/resized-state.md
+      - reference/model-aware/model-aware-loops.md
+      - reference/model-aware/registered-state.md
+      - reference/model-aware/loader-state.md
+      - reference/model-aware/resized-state.md
   - Design:
       - design/architecture.md
       - design/recovery-protocol.md

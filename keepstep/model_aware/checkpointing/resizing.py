@@ -2,7 +2,7 @@
 
 A rank whose number existed keeps its own per-rank state. A new rank compares what its setup code built with what
 that of the others built: a value that started equal and stayed equal is meant to be shared, like a generator that
-makes the same choice on all ranks. docs/reference/resized-state.md lists the rules.
+makes the same choice on all ranks. docs/reference/model-aware/resized-state.md lists the rules.
 """
 
 from __future__ import annotations

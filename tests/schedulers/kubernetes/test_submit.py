@@ -23,7 +23,7 @@ from tests.support.doctor_archive import archived_files
 pytestmark = [pytest.mark.root, pytest.mark.integration, pytest.mark.timeout(900)]
 
 KINDS = "jobs,pods,persistentvolumeclaims,secrets,services,serviceaccounts,roles,rolebindings,poddisruptionbudgets"
-MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "kubernetes-jobs.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/schedulers/kubernetes-jobs.md"
 ACCOUNT = "system:serviceaccount:{}:train"
 
 

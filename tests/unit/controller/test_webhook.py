@@ -117,7 +117,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     assert [body["event"] for body in bodies] == ["incident.opened", "incident.closed"]
     assert bodies[1]["incident"]["state"] == "closed" and bodies[1]["incident"]["resolution"] == "rebuilt"
     assert all(body["job"] == "job-1" and "evidence" not in body["incident"] for body in bodies)
-    for _, headers, body in receiver.seen:  # verify as docs/reference/webhooks.md describes
+    for _, headers, body in receiver.seen:  # verify as docs/reference/deployment/webhooks.md describes
         signed = headers["Keepstep-Timestamp"].encode() + b"." + body
         expected = hmac.new(SECRET.encode(), signed, hashlib.sha256).hexdigest()
         assert headers["Keepstep-Signature"] == f"sha256={expected}"
@@ -127,7 +127,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
 
 
 def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
-    """The limits are those in docs/reference/webhooks.md: 2,000 characters and 100 entries."""
+    """The limits are those in docs/reference/deployment/webhooks.md: 2,000 characters and 100 entries."""
     victims = [{"rank": rank, "reason": "y" * 10_000} for rank in range(2000)]
 
     async def run() -> None:

@@ -84,7 +84,7 @@ def test_tunnel_may_use_any_loopback_name_and_port(viewer: Viewer, host: str) ->
 @pytest.mark.parametrize("origin", ["https://train.example.org", "http://train.example.org:8080"])
 def test_action_passes_a_proxy_that_is_configured_as_in_the_manual(viewer: Viewer, origin: str) -> None:
     """nginx passes on the browser's headers, except that `Host` becomes the address in `proxy_pass`."""
-    manual = (Path(__file__).parents[3] / "docs/reference/dashboard.md").read_text(encoding="utf-8")
+    manual = (Path(__file__).parents[3] / "docs/reference/operation/dashboard.md").read_text(encoding="utf-8")
     variables = {"$http_host": origin.partition("://")[2]}
     added = {name: variables[value] for name, value in re.findall(r"proxy_set_header (\S+) (\S+);", manual)}
     headers = {"Origin": origin, "X-Keepstep-Write-Token": "x"}

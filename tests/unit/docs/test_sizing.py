@@ -135,7 +135,7 @@ def as_markdown(rows):
     ("rows", "page"),
     [
         (memory_rows, "deployment/sizing.md"),
-        (overhead_rows, "reference/sizing-formulas.md"),
+        (overhead_rows, "reference/deployment/sizing-formulas.md"),
         (break_even_rows, "guides/cost-estimates.md"),
         (size_rows, "guides/cost-estimates.md"),
     ],
