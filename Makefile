@@ -92,7 +92,7 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
-	soak soak-gpu soak-world soak-healthy fuzz bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
+	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
 	cuda-legacy nfs newer-slurm pythons torch plain gate extended newest all)
 
 help:
@@ -128,6 +128,7 @@ help:
 	@echo "make soak-world  84 faults, between which files and machines change (root; JOBS='0 3' CHANGES='tmp data' SEED=n)"
 	@echo "make soak-healthy  78 pauses, outages and other disturbances without a fault (root; SOAK_PROCESSES=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
+	@echo "make mutate  see whether unit tests catch small faults in changed lines (SINCE=commit COUNT=30 SEED=0)"
 	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
 	@echo "make record-release  store what a release does in tests/compat (root; COMMIT=hash VERSION=0.3.0)"
 
@@ -350,6 +351,9 @@ soak-healthy: venv venv-cuda
 
 fuzz: venv
 	KEEPSTEP_FUZZ=$(FUZZ_INPUTS) $(RUN)/python -m pytest tests/unit/wire/test_fuzz.py -n 3 --timeout 0
+
+mutate: venv
+	$(RUN)/python -m tests.mutation $(addprefix --since=,$(SINCE)) $(addprefix --count=,$(COUNT)) $(addprefix --seed=,$(SEED))
 
 bench: venv
 	@mkdir -p build
