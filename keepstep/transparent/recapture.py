@@ -28,17 +28,17 @@ from keepstep.worker.session.faults import Faults
 # The number of eager calls that a wrapper began with. It is an ordinary attribute, so snapshots carry it.
 _EAGER_CALLS = "_keepstep_eager_calls"
 
-_issuer: GraphIssuer | None = None
+_graphs: GraphIssuer | None = None
 _faults: Faults | None = None
 _is_in_call = False
 
 
 def attach(issuer: Issuer, faults: Faults | None = None) -> None:
     """Start to control the wrappers and to check replays. Until then, and in model-aware mode, both work as under torchrun."""
-    global _issuer, _faults
+    global _graphs, _faults
     _faults = faults
-    _issuer = GraphIssuer(issuer)
-    graph_table.on_replay = _issuer.replay_graph
+    _graphs = GraphIssuer(issuer)
+    graph_table.on_replay = _graphs.replay_graph
 
 
 def is_in_wrapper() -> bool:
@@ -94,10 +94,10 @@ class GraphWrappers:
     def call(self, original: Callable[..., Any], wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run the wrapper's `original` method, eagerly unless all ranks may use their graphs."""
         global _is_in_call
-        issuer = _issuer
-        if issuer is None or _is_in_call or threading.current_thread() is not threading.main_thread():
+        graphs = _graphs
+        if graphs is None or _is_in_call or threading.current_thread() is not threading.main_thread():
             return original(wrapper, *args, **kwargs)
-        self._prepare(issuer, wrapper)
+        self._prepare(graphs, wrapper)
         is_training = torch.is_grad_enabled()
         faults = _faults if is_training and self.graph.values.get(wrapper) is not None else None
         recorder = backward_loss.recorder
@@ -112,7 +112,7 @@ class GraphWrappers:
         finally:
             _is_in_call = False
             recorder.is_recording = was_recording
-            issuer.end_graphed_call(self.graph.values.get(wrapper))
+            graphs.end_graphed_call(self.graph.values.get(wrapper))
             forget_capture(self.graph.values.get(wrapper))
         if faults is not None:
             faults.after_replay(_all_gradients())
@@ -121,16 +121,17 @@ class GraphWrappers:
             recorder.add(loss)
         return output
 
-    def _prepare(self, issuer: GraphIssuer, wrapper: Any) -> None:
+    def _prepare(self, graphs: GraphIssuer, wrapper: Any) -> None:
         remaining = getattr(wrapper, self._countdown)
         needed = vars(wrapper).setdefault(_EAGER_CALLS, max(1, remaining))
-        if issuer.begin_graphed_call():
+        if graphs.begin_graphed_call():
             # A replacement has to compile and to initialize its libraries, and all ranks have to connect NCCL.
+            recoveries = graphs.issuer.recoveries
             eager_calls = self._eager_calls.setdefault(wrapper, Counter())
-            if not issuer.recoveries or eager_calls[issuer.recoveries] >= needed:
+            if not recoveries or eager_calls[recoveries] >= needed:
                 note_overwritten(self._gradients_of(wrapper))
                 return
-            eager_calls[issuer.recoveries] += 1
+            eager_calls[recoveries] += 1
         self._drop_graphs()
         setattr(wrapper, self._countdown, max(1, remaining))
 

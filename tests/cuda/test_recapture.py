@@ -163,7 +163,7 @@ def recapture_in_a_full_gpu() -> None:
 
     train = graphs.wrap_fwd_bwd_with_accelerator_graph(backward, parameters=[weight], num_warmup_iterations=1)
     for step in range(8):
-        recapture._issuer.recoveries += step == 4
+        recapture._graphs.issuer.recoveries += step == 4
         optimizer.zero_grad()
         train()
         weight.grad.mul_(0.5)

@@ -24,7 +24,7 @@ class GraphIssuer:
     """Handles the calls that `issuer` gets during a capture, and accounts for their replays."""
 
     def __init__(self, issuer: Issuer) -> None:
-        self._issuer = issuer
+        self.issuer = issuer
         self._log = issuer.log
         self._session = issuer.session
         self._groups = issuer.session.groups
@@ -32,27 +32,22 @@ class GraphIssuer:
         self._call_graphs: dict[object, str] | None = None
         issuer.on_capture = self._capture
 
-    @property
-    def recoveries(self) -> int:
-        """See `Issuer.recoveries`."""
-        return self._issuer.recoveries
-
     def begin_graphed_call(self) -> bool:
         """Return whether a wrapper may capture or replay its graph, until `end_graphed_call`. All ranks agree on it.
 
         NCCL requires that agreement, and a survivor's log cannot serve a graph. So a repeated segment is eager.
         """
         log = self._log
-        self._issuer.traffic.graphed_calls += 1
+        self.issuer.traffic.graphed_calls += 1
         if self._groups.warming_up:
             return False
-        self._issuer.wait_for_all_logged()  # a capture cannot wait for them
+        self.issuer.wait_for_all_logged()  # a capture cannot wait for them
         with log.lock:
-            while self._issuer.dispatcher is None or self._issuer.dispatcher.link.is_broken:
+            while self.issuer.dispatcher is None or self.issuer.dispatcher.link.is_broken:
                 if self._groups.observing or self._session.released:
                     break
                 log.lock.wait(POLL_S)
-            if self._issuer.is_replacement or self._issuer.agreement is not None:
+            if self.issuer.is_replacement or self.issuer.agreement is not None:
                 return False
             log.is_replayable = False  # so the call cannot continue in another generation
         self._call_graphs = {}
@@ -70,7 +65,7 @@ class GraphIssuer:
         """End protection, because a graph that nothing would capture again holds the collective `name`."""
         note_captured_collective()
         with self._log.lock:
-            self._issuer.lasting_problems["graph"] = self._log.problems["graph"] = Problem(name, *CAPTURED)
+            self.issuer.lasting_problems["graph"] = self._log.problems["graph"] = Problem(name, *CAPTURED)
 
     def _capture(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
         """Add NCCL operations to the graph that the current stream captures."""
@@ -80,13 +75,13 @@ class GraphIssuer:
         graphs = graph_table.capturing()
         if not (group.spec.uses_nccl and is_replayable(first_name)):
             self._note_lasting_graph(first_name)
-            return self._issuer.pass_through(group, calls, mode, CAPTURED)
+            return self.issuer.pass_through(group, calls, mode, CAPTURED)
         if self._call_graphs is None or not graphs:
             self._note_lasting_graph(first_name)
-        self._issuer.wait_for_logged(key)
+        self.issuer.wait_for_logged(key)
         with log.lock:
             log.is_replayable = False
-            link = self._issuer.await_link(key)
+            link = self.issuer.await_link(key)
         assert isinstance(link.fabric, NcclFabric)
         for graph in graphs:
             if self._call_graphs is not None and graph not in self._call_graphs:
@@ -94,12 +89,12 @@ class GraphIssuer:
                 link.fabric.graph_destroyers[graph] = graph_table.destroyer_of(graph)
         for name, arguments in calls:
             call = CallSummary(name, arguments, nccl=True)
-            route = self._issuer.new_route(link, key, group.channel_of(call))
+            route = self.issuer.new_route(link, key, group.channel_of(call))
             graph_table.add(CapturedCall(route, name, call.output_bytes))
         try:
             return route.inner.launch_captured(calls, grouped=mode is Mode.BATCH) or ON_CURRENT_STREAM
         except RuntimeError as error:
-            if "graph" in self._issuer.lasting_problems:
+            if "graph" in self.issuer.lasting_problems:
                 raise
             with relaxed_capture_mode():
                 route.on_launch_error(error)
@@ -112,18 +107,18 @@ class GraphIssuer:
             return
         calls = list(contents.first_calls.values())
         for call in calls:
-            self._issuer.wait_for_logged(call.route.group)
+            self.issuer.wait_for_logged(call.route.group)
         with log.lock:
             # After a failure in this segment, the rank restarts. That is no reason to reject the graph.
-            while self._issuer.dispatcher is None and not log.is_replayable:
-                self._issuer.check_recoverable()
+            while self.issuer.dispatcher is None and not log.is_replayable:
+                self.issuer.check_recoverable()
                 log.lock.wait(POLL_S)
             reason = contents.why_not_replayable()
             log.is_replayable = False
-            if self._issuer.counts_unlogged:
+            if self.issuer.counts_unlogged:
                 log.unlogged.update(contents.counts)
         if reason:
-            self._issuer.reject(reason)
+            self.issuer.reject(reason)
         self._groups.collectives += contents.counts.total()
         self._session.segment.collectives = self._groups.collectives
         if log.retains:
@@ -148,7 +143,7 @@ class GraphIssuer:
             # A receive that stays open until the graph ends would look like a wait for its sender.
             if route.recorder is not None and name not in MESSAGES:
                 positions.append(route.recorder.enter(CODES[name], output_bytes))
-            self._issuer.direct.add(route, work, f"a CUDA graph with {name}", positions)
+            self.issuer.direct.add(route, work, f"a CUDA graph with {name}", positions)
         try:
             with lock:
                 fabric.check()

@@ -443,7 +443,8 @@ class Issuer:
         self.log.unlogged[route.channel] += 1
         self.traffic.count(call)
         observers: list[Callable[[], Any]] = []
-        if mode is not Mode.BUCKET and (result_key := self._reserve(call)) is not None:
+        result_key = None if mode is Mode.BUCKET else self.results.key(name, call.output_bytes)
+        if result_key is not None and self.results.reserve(result_key, call.output_bytes, call.outputs):
             observers = [functools.partial(self._record_outputs, result_key, call)]
         return self._launch_tracked(route, (raw,), (call,), observers, time.monotonic_ns() - began_ns)
 

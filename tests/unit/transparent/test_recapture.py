@@ -29,7 +29,7 @@ def cluster(tmp_path):
 @pytest.fixture
 def issuer(cluster, monkeypatch):
     issuer = cluster.ranks[0].collectives.issuer
-    monkeypatch.setattr(recapture, "_issuer", GraphIssuer(issuer))
+    monkeypatch.setattr(recapture, "_graphs", GraphIssuer(issuer))
     monkeypatch.setattr(cuda_rules, "_captures", [])
     monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
     return issuer
