@@ -96,10 +96,11 @@ def after_copy(
     # The script's own write is no damage, but it could fail the checksums. The next copy is checked instead.
     if not is_offer_valid:
         return OfferAgain()
+    reason = damage_reason()
+    if reason is None:
+        return None
     # As long as this worker votes, the recovery plans would name it as a source again.
-    if (reason := damage_reason()) is not None:
-        return Restart(f"it cannot serve its state: {reason}")
-    return None
+    return Restart(f"it cannot serve its state: {reason}")
 
 
 # ---- deadlines ----------------------------------------------------------------------------------

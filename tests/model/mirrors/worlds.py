@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.types import RecoveryPlan, Vote
+from keepstep.core.worker import nccl_abort
 from keepstep.core.worker.events import UpdateTorn
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.recovery_plan import compute_plan
@@ -104,6 +105,8 @@ QUICK: dict[str, AnyWorld] = {
     "direct: unusable logs, a crash": replace(DIRECT, steps=1, has_unusable_logs=True),
     "one queue: a spurious failure": ONE_QUEUE,
     "one queue: a crash": replace(ONE_QUEUE, crash=1, flaky=0),
+    "one queue: no checksums, a crash": replace(ONE_QUEUE, crash=1, flaky=0, damages=1, has_checksums=False),
+    "one queue: forced migration, damage": replace(ONE_QUEUE, flaky=0, plan=1, timeout=1, damages=1),
     "blocked: mirrored shards, a crash": BLOCKED_SHARD,
     "blocked: the last copy, for a while": BUSY_LAST_COPY,
     "blocked: the last copy, for good": replace(BUSY_LAST_COPY, blocks_end=False),
@@ -218,7 +221,11 @@ MUTANTS = {
     "report direct": _without(DIRECT, "output of an aborted collective", report_direct=False),
     "abort late": _without(DIRECT, "output of an aborted collective", abort_late=False),
     "one queue: abort early": _without(ONE_QUEUE, "training does not resume", abort_early=False),
-    "one queue: await consents": _without(ONE_QUEUE, "output of an aborted collective", await_consents=False),
+    "one queue: await consents": _without(
+        ONE_QUEUE,
+        "output of an aborted collective",
+        nccl_abort=mutated("have_all_consented: consents >= len(survivors) = True", nccl_abort),
+    ),
     "stash last copy": _without(DIRECT, "is lost although", takeover=NO_STASH),
     "stay in barrier": _without(
         NODE_LOSS, "is lost although", takeover=mutated("before_vote: job_has_mirrors = False")

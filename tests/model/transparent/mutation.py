@@ -1,7 +1,7 @@
-"""Copies of `core/worker/takeover.py` in which one condition is replaced by a constant.
+"""Copies of `core/worker/takeover.py` or `nccl_abort.py` with one broken rule.
 
-The conditions are found in its source, so a new one has mutants at once. A mutant is named like
-"must_stash: is_mirrored = False".
+`mutated` replaces a condition by a constant. The conditions are found in the source, so a new one has mutants at once.
+Such a mutant is named like "must_stash: is_mirrored = False". `edited` makes any other change.
 """
 
 from __future__ import annotations
@@ -14,29 +14,39 @@ from types import ModuleType
 
 from keepstep.core.worker import takeover
 
-_SOURCE = inspect.getsource(takeover)
 
-
-def mutant_names() -> list[str]:
+def mutant_names(rules: ModuleType = takeover) -> list[str]:
     """Return a name for each value of each condition."""
-    return [name for name, _, _ in _mutations(ast.parse(_SOURCE))]
+    return [name for name, _, _ in _mutations(ast.parse(inspect.getsource(rules)))]
 
 
 @functools.cache
-def mutated(name: str) -> ModuleType:
+def mutated(name: str, rules: ModuleType = takeover) -> ModuleType:
     """Return the module with the mutation `name`."""
-    tree = ast.parse(_SOURCE)
+    tree = ast.parse(inspect.getsource(rules))
     found = [(condition, value) for other, condition, value in _mutations(tree) if other == name]
     if len(found) != 1:
-        raise LookupError(f"takeover.py has {len(found)} mutants named {name!r}")
+        raise LookupError(f"{rules.__name__} has {len(found)} mutants named {name!r}")
     ((condition, value),) = found
 
     class Replace(ast.NodeTransformer):
         def visit(self, node: ast.AST) -> ast.AST:
             return ast.Constant(value) if node is condition else self.generic_visit(node)
 
-    module = ModuleType(takeover.__name__)
-    exec(compile(ast.fix_missing_locations(Replace().visit(tree)), takeover.__file__, "exec"), vars(module))
+    return _load(ast.fix_missing_locations(Replace().visit(tree)), rules)
+
+
+def edited(old: str, new: str, rules: ModuleType = takeover) -> ModuleType:
+    """Return the module with `new` in place of `old`, which must occur once in its source."""
+    source = inspect.getsource(rules)
+    if source.count(old) != 1:
+        raise LookupError(f"{rules.__name__} has {old!r} {source.count(old)} times")
+    return _load(ast.parse(source.replace(old, new)), rules)
+
+
+def _load(tree: ast.Module, original: ModuleType) -> ModuleType:
+    module = ModuleType(original.__name__)
+    exec(compile(tree, original.__file__, "exec"), vars(module))
     return module
 
 

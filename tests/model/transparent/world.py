@@ -136,7 +136,9 @@ class Worker(NamedTuple):
     stored: str = ""  # the lineage under which the snapshot of this commit point was last stored
     signal: int = 0  # the planned generation that it gives to the barrier, or gets from it
     launched: int | None = None  # the generation in which this segment has launched direct collectives
+    is_exposed: bool | None = None  # to an early abort; known from a failure until the replay
     is_script_held: bool = False  # for good, before an early abort
+    is_damaged: bool = False  # an early abort has let invalid data into its tensors
     serving: bool = False
     stale: bool = False  # it has voted as a donor from within a segment
     settled: int | None = None  # the last generation in which it could train, if the model has early restarts
