@@ -111,7 +111,9 @@ class TransparentMirrorModel(TransparentModel):
         super().vote(state, number, vote)
 
     def look_up(self, state: MirroredState, vote: Vote) -> Vote:
-        offers = self.offers(state, vote.rank) if vote.mirrored else ()
+        if not vote.mirrored:
+            return vote
+        offers = self.offers(state, vote.rank)
         stored = {one.lineage for g in state.ledger for one in state.records[g.ranks[vote.rank]]}
         usable = (
             one

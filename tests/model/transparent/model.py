@@ -57,10 +57,13 @@ class TransparentModel(Workers):
         """Yield (label, successor, is_fault) for every enabled move."""
         if state.outcome:
             return
+        is_confluent = self._is_confluent(state)
         for label, effect in self._options(state):
             yield (*self._apply(state, label, effect), False)
-            if self._is_confluent(state):
+            if is_confluent:
                 return
+        if not any(state.budget.values()):
+            return
         for kind, label, effect in self._faults(state):
             if state.budget[kind]:
                 label, new = self._apply(state, label, effect)

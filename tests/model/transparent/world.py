@@ -147,6 +147,9 @@ class Worker(NamedTuple):
     knows_sets: bool = True  # the replica sets
 
 
+_WORKER_FIELDS = {name: index for index, name in enumerate(Worker._fields)}
+
+
 class Post(NamedTuple):
     """A contribution to a collective. The barrier follows the segment's last collective."""
 
@@ -201,7 +204,11 @@ class State:
         return worker
 
     def change(self, x: int, **changes: object) -> None:
-        self.workers[x] = self.worker(x)._replace(**changes)
+        # Every move calls this several times, and `_replace` would look up each field.
+        values = list(self.workers[x])
+        for name, value in changes.items():
+            values[_WORKER_FIELDS[name]] = value
+        self.workers[x] = tuple.__new__(Worker, values)
 
     def live(self) -> list[tuple[int, Worker]]:
         return [(x, worker) for x, worker in enumerate(self.workers) if worker is not None]
