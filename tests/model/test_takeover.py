@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from types import ModuleType
+
 import pytest
 
 from tests.model.explore import Model, explore
 from tests.model.mirrors import worlds as mirrors
 from tests.model.transparent import worlds as transparent
-from tests.model.transparent.mutation import mutant_names, mutated
+from tests.model.transparent.mutation import edited, mutant_names, mutated
 from tests.model.transparent.world import Rules
 
 # These are quick worlds, so `test_model.py` shows that the original satisfies all invariants in them.
@@ -15,6 +17,7 @@ CRASH = "direct: replicas, a crash"
 MIRRORED = "direct: mirrored shards, a crash"
 NODE = "parking: a lost node"
 THREE_SHARDS = "direct: three mirrored shards, a lost node"
+THREE_REPLICAS = "direct: three replicas, a crash around the barrier"
 SPURIOUS = "direct: replicas, a spurious failure"
 MIGRATION = "direct: replicas, migration, a crash"
 FORCED = "direct: replicas, forced migration"
@@ -54,10 +57,7 @@ FAILURES = {
     ),
     "before_vote: len(lineages) > 1 = False": (THREE_SHARDS, LOST),
     "before_vote: len(lineages) > 1 = True": (CRASH, WAITS),
-    "before_vote: own.next_lineage in lineages = False": (
-        "direct: three replicas, a crash around the barrier",
-        WAITS,
-    ),
+    "before_vote: own.next_lineage in lineages = False": (THREE_REPLICAS, WAITS),
     "before_vote: own.next_lineage in lineages = True": (THREE_SHARDS, "is not committed"),
     "before_vote: own.wants_restart = False": (CRASH, WAITS),
     "before_vote: own.wants_restart = True": (THREE_SHARDS, NEEDLESS_RESTART),
@@ -114,6 +114,13 @@ FAILURES = {
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = False": (CRASH, STUCK),
     "receives: self.course in (Course.RECEIVE, Course.REBUILD) = True": (CRASH, WAITS),
 }
+# Mistakes that no constant condition expresses: the original text, its replacement, the world and the violation.
+EDITS = [
+    ("return AwaitRestarts()", "return Replay(get_state=None)", SPURIOUS, ABORTED),
+    ("all(report.next_lineage", "any(report.next_lineage", THREE_SHARDS, WAITS),
+    ("REPORT_ROUNDS = 2", "REPORT_ROUNDS = 1", THREE_REPLICAS, WAITS),
+    ("_keep_state(own, plan.restart)", "_keep_state(own, {own.rank})", SPURIOUS, LOST),
+]
 # Unit tests cover these instead.
 NOT_MODELED = (
     "state_to_serve: ",  # the models have no transfers of shared tensors
@@ -121,10 +128,10 @@ NOT_MODELED = (
 )
 
 
-def broken_model(world: str, mutant: str) -> Model:
+def broken_model(world: str, takeover: ModuleType) -> Model:
     if world in transparent.QUICK:
-        return transparent.SUITE.model(transparent.QUICK[world], Rules(takeover=mutated(mutant)))
-    rules = mirrors.rules_of(mirrors.QUICK[world], takeover=mutated(mutant))
+        return transparent.SUITE.model(transparent.QUICK[world], Rules(takeover=takeover))
+    rules = mirrors.rules_of(mirrors.QUICK[world], takeover=takeover)
     return mirrors.SUITE.model(mirrors.QUICK[world], mirror_rules=rules)
 
 
@@ -137,5 +144,12 @@ def test_every_condition_in_the_source_is_listed_once() -> None:
 @pytest.mark.parametrize("mutant", FAILURES)
 def test_broken_condition_violates_an_invariant(mutant: str) -> None:
     world, expected = FAILURES[mutant]
-    found = explore(broken_model(world, mutant), limit=50_000)
+    found = explore(broken_model(world, mutated(mutant)), limit=50_000)
+    assert expected in found.violation, f"{world}: {found}"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("old", "new", "world", "expected"), EDITS, ids=[new for _, new, _, _ in EDITS])
+def test_edited_rule_violates_an_invariant(old: str, new: str, world: str, expected: str) -> None:
+    found = explore(broken_model(world, edited(old, new)), limit=50_000)
     assert expected in found.violation, f"{world}: {found}"

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from keepstep.core.ranks import changed_ranks
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.events import PeerCommitted
 from keepstep.core.worker.phase import WorkerPhase
@@ -119,7 +120,6 @@ class ParkingModel(TransparentMirrorModel):
         return super().faults_spent(state) + self.world.nodes - state.budget["nodes"]
 
     def lose_node(self, state: ParkingState, x: int, rank: int) -> None:
-        state.may_restart_late |= self._is_outcome_open(state, rank)
         self.crash(state, x)
         state.park(rank, Parked())
         other = (rank + 1) % len(self.ranks)
@@ -131,9 +131,16 @@ class ParkingModel(TransparentMirrorModel):
         super().crash(state, x)
         state.last_copy_lost |= any(not self._holders(state, rank) for rank in state.exposed)
 
-    def _is_outcome_open(self, state: ParkingState, rank: int) -> bool:
-        """Return whether the mirror of a rank that fails holds both the others' step and the next."""
-        steps = {len(worker.updates) for _, worker in state.live() if rank_of(worker) != rank}
+    def _is_outcome_open(self, state: ParkingState) -> bool:
+        """Return whether the survivors of the only lost node cannot tell if its rank has passed the barrier.
+
+        All of them must have entered it, and that rank's mirror must hold both their step and the next.
+        """
+        survivors = [worker for _, worker in state.live() if worker.machine.has_state]
+        if any(worker.machine.attempt is None for worker in survivors):
+            return False
+        (rank,) = changed_ranks(state.ledger[0].ranks, state.ledger[1].ranks)
+        steps = {len(worker.updates) for worker in survivors}
         offered = set(map(len, self.offers(state, rank)))
         return len(steps) == 1 and all({step, step + 1} <= offered for step in steps)
 
@@ -217,6 +224,8 @@ class ParkingModel(TransparentMirrorModel):
         exchange = state.exchanges[number]
         state.exchanges[number] = exchange._replace(reports=exchange.reports | {(round, x, report)})
         state.change(x, round=round)
+        if self.world.nodes and not state.may_restart_late:
+            state.may_restart_late = self._is_outcome_open(state)
 
     def _after_reports(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
         exchange = state.exchanges[number_of(worker)]
