@@ -90,6 +90,21 @@ def test_every_module_has_a_docstring():
     assert not missing
 
 
+# Names that cannot change, because they are public, stored or a wire tag.
+SHARED_CLASS_NAMES = {
+    "Run": ["model_aware/api.py", "model_aware/fallback.py"],  # `keepstep.init` returns either
+}
+
+
+def test_class_names_are_unique():
+    files = collections.defaultdict(list)
+    for path in sorted((ROOT / "keepstep").rglob("*.py")):
+        for name in re.findall(r"\nclass ([A-Za-z]\w*)", path.read_text(encoding="utf-8")):
+            files[name].append(str(path.relative_to(ROOT / "keepstep")))
+    shared = {name: paths for name, paths in files.items() if len(paths) > 1}
+    assert shared == SHARED_CLASS_NAMES, "rename one, or begin it with _ if it never leaves its module"
+
+
 def test_each_top_level_package_says_where_to_start_reading():
     for path in (ROOT / "keepstep").glob("*/__init__.py"):
         docstring = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
