@@ -58,6 +58,7 @@ NOT_DRILLED_HERE = {
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "dated_checkpoints.py": "drilled in test_rotation.py",
+    "marked_decay.py": "drilled in test_rotation.py",
     "prefetching.py": "drilled in test_prefetchers.py",
     "rehearsed.py": "has the loop of nan_gradients.py, and hides state on purpose",
     "resumes_itself.py": "is unprotected on purpose",

@@ -58,3 +58,11 @@ def test_effects_without_a_journal_are_reported(tmp_path):
 
 def test_replacement_completes_a_directory_that_is_named_after_the_time(tmp_path):
     check(tmp_path, JobDescription("dated_checkpoints.py"), [Drills(), Kill(at="named", ranks=(0,))])
+
+
+def test_code_that_a_marker_skips_makes_the_recovery_unverified(tmp_path):
+    job = JobDescription("marked_decay.py")
+    outcome = run_protected(tmp_path / "job", job, [Drills(), Kill(at="decayed", ranks=(1,))])
+    incident = outcome.incidents[0]
+    assert not incident["bit_exact"], outcome.describe()
+    assert "decayed-1, which the lost rank had written" in incident["unverified"]

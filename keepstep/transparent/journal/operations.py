@@ -127,6 +127,8 @@ class JournalWriter:
         for operation in journal.operations:
             self._add(operation)
         self.add_timestamps(journal.timestamps)
+        if journal.markers:
+            self._append(_line({"markers": sorted(journal.markers)}))
         self._append(_line({"inherited": True}))
         if journal.full:
             self._close()
@@ -221,6 +223,7 @@ class SegmentJournal:
         full: They did more.
         stalled: A replacement has been lost too, without having added an operation.
         timestamps: The formatted times in their paths, for `Timestamps.inherited`.
+        markers: The files of theirs that a replacement has seen from the start.
     """
 
     operations: list[FileOperation] = field(default_factory=list)
@@ -228,6 +231,7 @@ class SegmentJournal:
     full: bool = False
     stalled: bool = False
     timestamps: dict[str, str] = field(default_factory=dict)
+    markers: set[str] = field(default_factory=set)
 
     @classmethod
     def decode(cls, pages: Sequence[bytes]) -> SegmentJournal:
@@ -240,6 +244,7 @@ class SegmentJournal:
             elif isinstance(entry, dict):
                 journal.host, journal.full = entry.get("host", journal.host), journal.full or "full" in entry
                 journal.timestamps.update(entry.get("timestamps", {}))
+                journal.markers.update(entry.get("markers", ()))
             else:
                 effect, path, target, before, error, truncated, tail = entry
                 states = {name: state and FileState(*state) for name, state in before.items()}

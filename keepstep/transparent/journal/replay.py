@@ -54,11 +54,15 @@ class FileReplay:
     Args:
         journal: Is reduced to the operations that have had an effect on the files that this process sees.
         report: Gets each reason why the result may differ from that of an undisturbed run.
+        on_marker: Gets the path of each marker because of which the script may have skipped code. See `_markers`.
     """
 
-    def __init__(self, journal: SegmentJournal, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, journal: SegmentJournal, report: Callable[[str], None], on_marker: Callable[[str], None]
+    ) -> None:
         self.timestamps = journal.timestamps
         self._report = report
+        self._on_marker = on_marker
         if journal.full:
             report(FULL)
         operations = journal.operations = self._settle(journal)
@@ -72,11 +76,14 @@ class FileReplay:
         self._exposed = done[-1] if done and journal.stalled and _may_be_signal(done[-1]) else None
         pending = [one for one in done if one.path not in self._markers and one is not self._exposed]
         self._past = PastFiles(pending)
-        # For a later replacement, the markers are files like any other.
+        journal.markers |= {path for path in self._markers if not paths.is_directory(path)}
+        self._unwritten_markers = set(journal.markers)  # until this process writes them too
+        # A later replacement must see the markers as well, so their operations leave the journal.
         exposed = self._exposed
         seen = {*self._markers, *([exposed.path] if exposed and exposed.effect is Effect.MKDIR else [])}
         journal.operations = [one for one in operations if one.path not in seen or one.effect in APPENDS]
         self._created = {operation.victim for operation in done if _creates(operation)}
+        self._created |= journal.markers - self._markers  # those of earlier workers
         self._vacated = {
             operation.path
             for operation in done
@@ -137,8 +144,8 @@ class FileReplay:
 
     @property
     def shows_past(self) -> bool:
-        """Whether any file may look different from the real one."""
-        return bool(self._past or self._copies)
+        """Whether any file may look different from the real one, or must be reported if the script finds it."""
+        return bool(self._past or self._copies or self._unwritten_markers)
 
     def has_worked_in(self, folder: str) -> bool:
         """Return whether the lost rank has changed a directory or one of its entries."""
@@ -155,6 +162,7 @@ class FileReplay:
 
     def state(self, path: str) -> FileState | None:
         """Return the state of a file, or None if the real one is right."""
+        self._note_lookup(path)
         fate = self._past.fate(path)
         if (copy := self._copy(path, fate)) is not None and (fate.state is None or not fate.affected):
             return FileState.of(copy)
@@ -163,6 +171,12 @@ class FileReplay:
                 self._report_large_tree(fate.destroyer)
             raise kernel.error(errno.ENOENT, path)
         return None if fate.state == FileState.of(path) else fate.state
+
+    def _note_lookup(self, path: str) -> None:
+        """Report a marker that the script finds at a point where the lost rank had not written it yet."""
+        if path in self._unwritten_markers:
+            self._unwritten_markers.remove(path)
+            self._on_marker(path)
 
     def names(self, folder: str) -> list[str] | None:
         """List a directory, or return None if the real listing is right."""
@@ -204,6 +218,7 @@ class FileReplay:
 
     def for_metadata(self, path: str) -> str | None:
         """Return where to change a file's mode, owner or times, or None to skip the change."""
+        self._unwritten_markers.discard(path)  # `Path.touch` does not open a file that exists
         state, fate = self.state(path), self._past.fate(path)
         return path if state is None and not fate.affected else None
 
@@ -225,6 +240,7 @@ class FileReplay:
     def repeat(self, effect: Effect, path: str, target: str = "") -> bool:
         """Return whether an operation other than opening a file has happened already."""
         if effect in APPENDS:
+            self._unwritten_markers.discard(path)
             return self._take(effect, path, target) is not None
         if (exposed := self._exposed) and (effect, path) == (exposed.effect, exposed.path):
             self._exposed = None
@@ -273,7 +289,9 @@ class FileReplay:
         """Return the location and flags with which to open a file, or None if the lost rank did not get here."""
         fate = self._past.fate(path)
         if fate.state is not None and flags & os.O_CREAT and flags & os.O_EXCL:
+            self._note_lookup(path)
             raise kernel.error(errno.EEXIST, path)
+        self._unwritten_markers.discard(path)
         operation = None
         if (effect := opening_effect(flags, exists=fate.state is not None)) is not None:
             operation = self._take(effect, path, "")
@@ -335,6 +353,10 @@ class FileReplay:
         if missed := [operation for operation in unrepeated if self._matters(operation)]:
             more = f" and {len(missed) - 1} more file operations" if len(missed) > 1 else ""
             self._report(f"the lost rank did `{missed[0]}`{more} since its last step, unlike the replacement")
+        # The script may also have found a marker in a listing, or through native code.
+        for path in sorted(self._unwritten_markers):
+            if not any(map(self._was_temporary, lineage(path))):
+                self._on_marker(path)
         if self._scratch:
             shutil.rmtree(self._scratch, ignore_errors=True)
 
@@ -490,6 +512,8 @@ def _markers(operations: list[FileOperation]) -> set[str]:
 
     If they were hidden, a replacement would attempt again whatever killed the lost rank. A marker is a new empty
     file, or a short one that was written last. Checkpoints and tables are none.
+
+    The code that a replacement skips because of a marker may also have changed the training state.
     """
     changes = [operation for operation in operations if operation.effect is not Effect.LOG]
     moved = {path for one in changes if one.effect in NEED_PATH for path in (one.path, one.victim)}

@@ -25,7 +25,7 @@ from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.process.inputs import input_recorder
-from keepstep.worker.session.recovery.recovery_steps import report_inexact
+from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
 from keepstep.worker.session.session import Session
 
 MAX_FORGIVEN_REMOVALS = 100
@@ -83,7 +83,7 @@ class FileJournal:
         output_tracker.inherit(record.outputs)
         if record.journal:
             journal = SegmentJournal.decode(record.journal)
-            replay = FileReplay(journal, self._report)
+            replay = FileReplay(journal, self._report, self._report_marker)
             self._current_writer().inherit(journal)
             interceptor.begin_replay(replay)
 
@@ -160,6 +160,13 @@ class FileJournal:
 
     def _report(self, reason: str) -> None:
         report_inexact(self._session, reason)
+
+    def _report_marker(self, path: str) -> None:
+        reason = (
+            f"the replacement could see {path}, which the lost rank had written since its last step, "
+            "and may have skipped code because of that"
+        )
+        report_assumed(self._session, (), unverified=reason)
 
     def _report_thread(self, path: str) -> None:
         """Any thread. Renaming a temporary file is part of writing it, and this worker's checkpoints are its own."""

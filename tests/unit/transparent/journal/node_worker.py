@@ -52,7 +52,7 @@ def take_over():
     journal = SegmentJournal.decode(journal_pages)
     reasons.extend(filter(None, [lost_output.why_output_is_lost(pages, journal)]))
     output_tracker.inherit(pages)
-    repeated = replay.FileReplay(journal, reasons.append)
+    repeated = replay.FileReplay(journal, reasons.append, on_marker=reasons.append)
     begin_segment(pages)
     interceptor.begin_replay(repeated)
 

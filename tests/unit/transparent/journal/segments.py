@@ -317,6 +317,32 @@ def marker():
     last_to_previous()
 
 
+def marker_that_is_looked_up():
+    is_first = not os.path.exists("done")
+    Path("done").touch()
+    return is_first
+
+
+def marker_that_is_listed():
+    if "done" in os.listdir():
+        return False
+    Path("done").write_text("yes")
+    return True
+
+
+def marker_that_is_exclusive():
+    with contextlib.suppress(FileExistsError):
+        Path("done").touch(exist_ok=False)
+        return True
+    return False
+
+
+def marker_that_is_only_written():
+    Path("done").touch()
+    Path("step").write_text("7")
+    return os.path.exists("done")
+
+
 def consumed_signal():
     with contextlib.suppress(FileExistsError):
         os.mkdir("attempted")
@@ -420,7 +446,7 @@ def work(segment, base, kill_at):
     if stored.exists():
         journal = SegmentJournal.decode([stored.read_bytes()])
         undo_changes(journal, report)
-        replay = FileReplay(journal, report)
+        replay = FileReplay(journal, report, lambda path: report(f"marker {os.path.basename(path)}"))
         writer.inherit(journal)
         interceptor.begin_replay(replay)
     interceptor.begin_segment(lambda: writer)

@@ -30,7 +30,13 @@ def runs_of(name, folder):
     [
         *("last_to_previous", "first_save", "shifted_backups", "temporary_name", "random_temporary_name"),
         *("oldest_of_a_list", "all_but_the_newest", "staged_directory", "emptied_directory", "latest_link"),
-        *("rewritten_history", "appended_rows", "log_records", "marker", "named_after_the_time"),
+        *(
+            "rewritten_history",
+            "appended_rows",
+            "log_records",
+            "marker_that_is_only_written",
+            "named_after_the_time",
+        ),
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
         *("removed_temporary_file", "early_references", "paths_in_buffers", "sql_trace"),
         *("output_under_names_of_tools", "first_import", "lock_with_its_owner", "data_named_like_a_lock"),
@@ -50,6 +56,9 @@ def test_effects_happen_once(tmp_path, segment):
         ("signal_named_like_a_cache", ".cache, which the lost rank has made"),
         ("other_name_that_looks_temporary", "samples-temp0.7-0.txt` since its last step"),
         ("other_file_moved_to_a_temporary_name", "last.tmp` since its last step"),
+        ("marker_that_is_looked_up", "marker done"),
+        ("marker_that_is_listed", "marker done"),
+        ("marker_that_is_exclusive", "marker done"),
         ("changed_in_place", "last.pt in place"),
         ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
         ("sql_virtual_table", "runs.db may be repeated or lost"),
@@ -64,3 +73,14 @@ def test_effect_that_may_repeat_is_reported(tmp_path, segment, reason):
     assert not [run for run in runs if "Traceback" in str(run["differs"])]
     if not segment.startswith("other_"):  # whose results depend on the worker
         assert not [run for run in runs if run["differs"] and not run["reasons"]][:2]
+
+
+def test_marker_lets_a_replacement_skip_what_killed_the_lost_rank(tmp_path):
+    for run in runs_of("marker", tmp_path):
+        assert not run["differs"]
+        # The third worker finds the first one's marker too.
+        assert run["reasons"].splitlines() == [
+            "marker attempted",
+            "marker attempted",
+            "marker attempted-again",
+        ]
