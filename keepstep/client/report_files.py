@@ -10,6 +10,8 @@ from typing import Any
 
 from keepstep.errors import UsageError
 
+_BATCH_LINES = 256
+
 
 @dataclass(frozen=True, slots=True)
 class ReportEntry:
@@ -55,6 +57,23 @@ def check_node_dirs(node_dirs: Iterable[Path]) -> None:
             raise UsageError(f"--reports {folder}: not a run directory, because it has no reports/")
 
 
+def parse_entries(data: bytes) -> Iterator[dict[str, Any]]:
+    """Yield the fields of each entry in the lines of `data`."""
+    lines = data.splitlines()
+    for start in range(0, len(lines), _BATCH_LINES):
+        batch = lines[start : start + _BATCH_LINES]
+        try:
+            # A large job has many millions of lines, and one array of them takes half the time.
+            values = json.loads(b"[" + b",".join(batch) + b"]")
+        except ValueError:
+            values = [parse_entry(line)[1] for line in batch]
+        yield from filter(_is_entry, values)
+
+
+def _is_entry(value: object) -> bool:
+    return isinstance(value, dict) and "step" in value
+
+
 def parse_entry(line: bytes) -> tuple[int, dict[str, Any] | None]:
     """Return where the line's entry starts, and its fields (None if it has no entry).
 
@@ -67,5 +86,5 @@ def parse_entry(line: bytes) -> tuple[int, dict[str, Any] | None]:
         except ValueError:
             start = line.find(b'{"', start + 1)
             continue
-        return start, fields if isinstance(fields, dict) and "step" in fields else None
+        return start, fields if _is_entry(fields) else None
     return 0, None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from keepstep.client.clocks import Corrector
-from keepstep.client.report_files import parse_entry
+from keepstep.client.report_files import parse_entries
 from keepstep.core.types import BACKWARD_LOSS_KEY
 
 MAX_STEPS = 2_000_000  # the figures of a longer run cover its newest steps
@@ -29,9 +28,6 @@ _TOTALS_ROW = np.dtype(
     ]
 )
 _NO_TOTALS = np.array((0, -np.inf, np.inf, -np.inf, 0.0, 0, False), _TOTALS_ROW)
-_NUMBER_BYTES = b"0123456789.+-e"
-_TO_COLUMNS = bytes.maketrans(b":}", b", ")
-_MIN_HALVED_BYTES = 8 << 10
 _INTERPOLATED_ROWS = 64
 _CLOCK_TOLERANCE_S = 1e-3
 
@@ -72,12 +68,7 @@ def _correct(times_s: np.ndarray, workers: list[int], corrector: Corrector, node
 
 def _table(data: bytes) -> np.ndarray:
     """Return the `_numbers` of each step report."""
-    if (table := _uniform_table(data)) is not None:
-        return table
-    middle = data.find(b"\n", len(data) // 2) + 1
-    if len(data) >= _MIN_HALVED_BYTES and 0 < middle < len(data):
-        return np.concatenate([_table(data[:middle]), _table(data[middle:])])
-    entries = filter(None, (parse_entry(line)[1] for line in data.split(b"\n")))
+    entries = parse_entries(data)
     return np.array(list(filter(None, map(_numbers, entries))), float).reshape(-1, 6)
 
 
@@ -91,36 +82,6 @@ def _numbers(entry: Mapping[str, Any]) -> tuple[float, ...] | None:
         return *map(float, header), math.nan if loss is None else float(loss), loss is not None
     except (KeyError, TypeError, ValueError, OverflowError):
         return None
-
-
-def _uniform_table(data: bytes) -> np.ndarray | None:
-    """Parse lines that differ only in their numbers as columns, several times faster than as JSON. Else return None."""
-    first = data[: data.find(b"\n") + 1]
-    start, entry = parse_entry(first)
-    if start or entry is None or _numbers(entry) is None:
-        return None
-    count = data.count(b"\n")
-    if (
-        first.count(b",") + first.count(b":") != 2 * len(entry) - 1
-        or data.translate(None, _NUMBER_BYTES) != first.translate(None, _NUMBER_BYTES) * count
-        or data.count(b'"loss"') != count * ("loss" in entry)  # the comparison above takes "loss2" for it
-    ):
-        return None
-    loss_names = [name for name in ("loss", BACKWARD_LOSS_KEY) if name in entry][:1]
-    names = ["step", "generation", "worker", "time_s", *loss_names]
-    table = np.full((count, 6), math.nan)
-    table[:, -1] = bool(loss_names)
-    try:
-        table[:, : len(names)] = np.loadtxt(
-            io.StringIO(data.translate(_TO_COLUMNS).decode()),
-            delimiter=",",
-            comments=None,
-            usecols=[2 * list(entry).index(name) + 1 for name in names],
-            ndmin=2,
-        )
-    except ValueError:
-        return None
-    return table
 
 
 class RankRows:

@@ -17,6 +17,7 @@ from keepstep.agent.workers.log_files import log_path
 from keepstep.agent.workers.log_storage import LogStorage
 from keepstep.client.job import status_of
 from keepstep.client.ledgers import read_all
+from keepstep.client.report_files import parse_entry
 from keepstep.core import retention
 from keepstep.dashboard import step_rows
 from keepstep.dashboard.figures import notes
@@ -77,12 +78,13 @@ def test_figures_of_too_many_steps_cover_the_newest_and_say_so(tmp_path, monkeyp
     "values",
     [{"loss": 1e-7}, {"loss2": 3.0}, {"loss": math.inf}, {"a:1,b": 1, "loss": 2}, {"resumed": True}, {}],
 )
-@pytest.mark.parametrize("usual_lines", [0, 3])
-def test_lines_parsed_as_columns_equal_those_parsed_as_json(monkeypatch, values, usual_lines):
+@pytest.mark.parametrize("usual_lines", [0, 3, 255])
+def test_lines_parsed_together_equal_those_parsed_singly(monkeypatch, values, usual_lines):
     other = {"step": 9, "generation": 0, "worker": 0, "time_s": 1798700000.1234567} | values
     text = "".join(json.dumps(line) + "\n" for line in [step(0, 0.1)] * usual_lines + [other] * 2)
     rows = step_rows.parse_rows(text, None, {})
-    monkeypatch.setattr(step_rows, "_uniform_table", lambda data: None)
+    entries = [parse_entry(line.encode())[1] for line in text.splitlines()]
+    monkeypatch.setattr(step_rows, "parse_entries", lambda data: filter(None, entries))
     assert rows.tobytes() == step_rows.parse_rows(text, None, {}).tobytes()
 
 
