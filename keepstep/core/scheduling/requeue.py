@@ -33,7 +33,9 @@ def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str | None:
         return stopped_for or None
     if end.exit_code != EXIT_TEMPFAIL or end.by:
         return None
-    return "its storage is failing" if end.cause == EndCause.STORAGE_FAILED else "it ran out of nodes"
+    if end.cause == EndCause.STORAGE_FAILED:
+        return "its storage is failing"
+    return "it has waited too long for nodes or workers"
 
 
 def is_stalled(checkpoints: Sequence[str]) -> bool:

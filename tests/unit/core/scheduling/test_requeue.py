@@ -11,7 +11,7 @@ from keepstep.core.scheduling.requeue import JobEnd, is_stalled, reason_to_reque
     ("end", "stopped_for", "reason"),
     [
         (None, "", "the controller is lost"),
-        (JobEnd(exit_code=75), "", "it ran out of nodes"),
+        (JobEnd(exit_code=75), "", "it has waited too long for nodes or workers"),
         (JobEnd(exit_code=75, cause="storage_failed"), "", "its storage is failing"),
         (JobEnd(exit_code=143, by="stop"), "time", "time"),
         (JobEnd(exit_code=143, by="stop"), "", None),
