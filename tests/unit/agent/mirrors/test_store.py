@@ -127,3 +127,13 @@ def test_connection_of_an_earlier_writer_cannot_join(store):
     writer(store, 0)
     with pytest.raises(RejectedError, match="no longer writes"):
         store.join(0, 0, earlier.number)
+
+
+def test_sweeps_are_more_frequent_while_a_mirror_holds_scarce_memory(store, host):
+    idle_interval_s = store.sweep_interval_s
+    put(store, writer(store, 0))
+    host.available_bytes = 3 * GIB
+    assert store.sweep({0}, 0) == []
+    assert store.sweep_interval_s < idle_interval_s
+    store.clear()
+    assert store.sweep_interval_s == idle_interval_s

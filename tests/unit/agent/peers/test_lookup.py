@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.agent.peers import lookup
 from keepstep.wire.backup_frames import pack_record
-from keepstep.wire.messages import NEWEST, PeerReplayLog
+from keepstep.wire.messages import NEWEST, PeerFetch, PeerFetched, PeerReplayLog
 from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 
@@ -157,3 +157,16 @@ def test_node_that_joined_after_a_full_restart_serves_its_records(tmp_path: Path
         assert (await nodes["a"].fetch(7, "record", 1, A)).data == b"state"
 
     run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("worker", "final", "share"),
+    [(1, True, 0), (1, False, lookup.GRACE_SHARE), (0, True, lookup.GRACE_SHARE)],
+)
+def test_only_the_predecessors_final_record_ends_the_search(worker: int, final: bool, share: float) -> None:
+    request = PeerFetch(what="record", rank=1, lineage=A, fresh_since=0)
+    search = lookup._RecordSearch(request, best=None, steps=set(), predecessor=1)
+    search.take("b", PeerFetched(data=None))
+    assert search.patience_s(3.0) == lookup.DEADLINE_S + 3.0
+    search.take("c", PeerFetched(data=b"record", kind="gate", worker=worker, final=final))
+    assert search.patience_s(3.0) == share * (lookup.DEADLINE_S + 3.0)

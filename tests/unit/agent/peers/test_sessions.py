@@ -5,10 +5,15 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import pytest
+
+from keepstep.agent.peers.sessions import AgentHandler
 from keepstep.wire.backup_frames import pack_record, unpack_ack
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import (
+    PeerWelcome,
     StoreReply,
     StoreRequest,
 )
@@ -76,3 +81,24 @@ def test_worker_cannot_send_records_for_another_rank(tmp_path: Path) -> None:
         assert (await nodes["b"].fetch(2, "record", 0, A)).data == b"early"
 
     run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_slow_answer_to_another_agent_is_sent_unless_it_is_cancelled(is_cancelled: bool) -> None:
+    answer = PeerWelcome(node="a")
+    sent: list[bytes] = []
+    on_error = Mock()
+
+    async def scenario() -> None:
+        asyncio.get_running_loop().set_exception_handler(on_error)
+        task = asyncio.create_task(asyncio.sleep(0, answer))
+        handler = AgentHandler(Mock(), Mock(), lambda message: task, "a", sent.append)
+        handler.received(encode(PeerWelcome(node="b")))
+        assert not sent
+        if is_cancelled:
+            task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(scenario())
+    assert sent == ([] if is_cancelled else [encode(answer)])
+    on_error.assert_not_called()

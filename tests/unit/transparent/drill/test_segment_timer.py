@@ -148,3 +148,28 @@ def test_the_rollout_that_follows_that_of_the_warm_up_is_no_evidence(rank):
     assert not tapped.segment_kinds
     rank.run([0.1, 0.1, 10])
     assert tapped.segment_kinds
+
+
+def test_steps_before_a_late_rollout_do_not_count_as_a_stall(aimed):
+    aimed.run([0.1] * 4)
+    recorder = aimed.source._tapped.tap
+    allowed_s = recorder.extra_s
+    assert allowed_s > 0, "the rollout itself is no stall either"
+    aimed.run([0.1] * 2)
+    assert recorder.extra_s - allowed_s == pytest.approx(2 * recorder.usual.duration_s)
+
+
+def test_a_recording_that_has_used_half_its_time_before_the_rollout_is_dropped(aimed):
+    aimed.run([0.1] * 4)
+    tapped = aimed.source._tapped
+    tapped.drill.clock.add(source.drill_budget.STOP_AT_S / 2)
+    aimed.run([0.1])
+    assert tapped.tap.failure == case.MISSED
+
+
+def test_a_recording_ends_with_its_generation(aimed):
+    aimed.run([0.1] * 4)
+    recorder = aimed.source._tapped.tap
+    aimed.session.generation_number = 1
+    aimed.run([0.1])
+    assert recorder.failure == "the job was interrupted"

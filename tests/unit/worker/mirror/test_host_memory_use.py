@@ -64,3 +64,15 @@ def test_idle_writer_releases_a_deleted_mirror():
         assert nodes.stores["a"].sweep({0}, 0)
         wait_until(lambda: not writer._mapping._windows, 20, "the mapping to be closed")
         assert writer.failure == "refused" and "host memory" in writer.reason
+
+
+@pytest.mark.parametrize(
+    ("avoids_copies", "during_backward", "has_hooks"),
+    [(False, True, True), (True, True, False), (False, False, False)],
+)
+def test_backward_has_hooks_only_if_they_would_send_copies(
+    monkeypatch, avoids_copies, during_backward, has_hooks
+):
+    monkeypatch.setattr(uplink.Uplink, "avoids_host_copies", avoids_copies)
+    with mirror_nodes("a") as nodes, Rank(nodes, during_backward=during_backward).start() as rank:
+        assert bool(rank.model.head.weight._post_accumulate_grad_hooks) == has_hooks
