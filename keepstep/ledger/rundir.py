@@ -203,7 +203,8 @@ def refresh_names(folder: Path) -> None:
     An NFS client remembers for up to a minute that a name was absent, unless its directory is listed.
     """
     try:
-        os.listdir(folder)
+        with os.scandir(folder) as entries:
+            next(entries, None)  # hundreds of nodes may poll a large directory
     except FileNotFoundError:
         if folder.parent != folder:  # the directory itself may be new
             refresh_names(folder.parent)

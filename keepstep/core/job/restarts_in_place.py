@@ -64,7 +64,8 @@ def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
     if not state.transparent:
         _restart_in_place(state, worker, "was blocked in an NCCL launch", now_s)
         return
-    incident = _restart_in_place(state, worker, "cannot replay its collectives", now_s)
+    # The exit code does not tell which rule has decided this. The worker's own log does.
+    incident = _restart_in_place(state, worker, "cannot continue in its process", now_s)
     shard = state.protection.shards.get(state.member_ranks[worker.number])
     # Before the vote, a worker exits only once an agent holds its tensors. After it, it may rely on a replica.
     # One that could not read its GPU leaves none. Its blocked replicas are then killed earlier, and the job rolls back.

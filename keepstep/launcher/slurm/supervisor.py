@@ -144,7 +144,7 @@ class _Supervisor:
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
         self._stopped_for = ""  # a reason to requeue
         self._stop_cause: EndCause | None = None
-        self._drains: set[tuple[str, str]] = set()  # nodes and reasons
+        self._leaving: set[str] = set()
         self._address: Address | None = None  # the last one that could be read
         self._rejected = False  # the agents rejected their options, and would do so again
 
@@ -278,13 +278,13 @@ class _Supervisor:
         if self._signals.terminated or self._stopped_for:
             return True
         # Replacement nodes are other jobs, so their ranks do not hear of a preemption.
-        # The agents that do hear of it drain their nodes, so each new drain is a reason to ask Slurm.
-        drains = set(status["draining"].items())
-        if drains - self._drains and self._is_preempted():
+        # The agents that do hear of it leave. An earlier release in a container reports only that they drain.
+        leaving = set(status.get("leaving", status["draining"]))
+        if leaving - self._leaving and self._is_preempted():
             self._stopped_for = PREEMPTED
             self._stop_cause = EndCause.PREEMPTED
             return True
-        self._drains = drains
+        self._leaving = leaving
         if srun.poll() is not None and all(
             one["state"] == AgentConnectionState.LOST for one in status["nodes"]
         ):

@@ -1,6 +1,6 @@
 """The access that snapshots need to CPython's private memory layout: frames, generators, containers and text files.
 
-The offsets are those of 64-bit CPython 3.11 to 3.14 with a GIL. Call `self_test` before anything else.
+The offsets are those of 64-bit CPython 3.11 to 3.14 with a GIL. Call `why_frames_cannot_be_copied` first.
 The layout of built-in functions is in `keepstep/patching/builtin_functions.py`, which has a self-test of its own.
 """
 

@@ -112,6 +112,8 @@ def test_waits_without_a_controller_end(outage):
     ("status", "srun_code", "cause"),
     [
         ({"draining": {"n1": "any words"}}, None, "preempted"),
+        ({"leaving": ["n1"]}, None, "preempted"),
+        ({"draining": {"n1": "by a user"}, "leaving": [], "nodes": []}, None, "nodes_missing"),
         ({"nodes": [{"state": "lost"}]}, 1, "nodes_missing"),
         ({"nodes": []}, None, "nodes_missing"),
         ({"checkpoints": {"obstacle": None}}, None, "time_limit"),

@@ -11,6 +11,7 @@ from keepstep.core.actions import Persist, Prepare, ServeMigration
 from keepstep.core.causes import EndCause
 from keepstep.core.events import (
     AgentJoined,
+    FailureReported,
     MigrationRequested,
     MigrationSourceReady,
     Progressed,
@@ -19,6 +20,7 @@ from keepstep.core.events import (
     StopRequested,
     UsageRejected,
     WorkerIdle,
+    WorkerSuspected,
 )
 from keepstep.core.job.checkpointing.last_save import give_up
 from keepstep.core.job.machine import JobMachine
@@ -163,6 +165,14 @@ def test_repeated_exception_cannot_imitate_kills_by_the_policy():
         job.send(ScriptFailed(worker=job.generation.ranks[1], summary=text, traceback="", hardware=True))
         job.advance_time(0.5)
     assert only(job).cause is Cause.SOFTWARE
+
+
+def test_hang_that_outlasts_the_timeout_counts_also_after_a_failure_report():
+    job = training(spares=1, hang_timeout_s=5)
+    job.send(FailureReported(worker=0, generation=0, reason="timed out"))
+    reason = "no CPU, I/O or collective activity"
+    job.send(WorkerSuspected(worker=1, reason=reason, first_evidence_s=job.now_s - 6))
+    assert only(recovered(job)).counted
 
 
 def test_request_cannot_imitate_a_decision():
