@@ -24,6 +24,7 @@ _FORWARDING_MODULES = frozenset(
         "nccl",
         "passthrough",
         "issuer",
+        "graph_issuer",
         "dispatcher",
         "completion",
     }

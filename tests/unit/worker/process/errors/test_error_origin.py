@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import keepstep
+from keepstep.transparent.collectives import graph_issuer, issuer
 from keepstep.worker.process.errors.error_origin import at_script_line, is_internal
 
 IMPORTS = "import json, torch; from keepstep.model_aware import passthrough as plain; from keepstep.worker.process import devices; from keepstep.worker.session import checks\n"
@@ -46,6 +47,12 @@ def test_script_errors_keep_their_location_whatever_the_path(path: str, line: st
 )
 def test_errors_below_keepstep_frames(line: str, internal: bool) -> None:
     assert is_internal(raised_by(line)) is internal
+
+
+@pytest.mark.parametrize("module", [issuer, graph_issuer])
+def test_error_of_a_forwarded_collective_or_graph_is_the_scripts(module) -> None:
+    line = f"__name__ = {module.__name__!r}; torch.nn.Linear(2, 2)(torch.ones(3))"
+    assert not is_internal(raised_by(line, module.__file__))
 
 
 @pytest.mark.parametrize(
