@@ -14,15 +14,13 @@ FORMS = ["unrelated_exception", "wrapped", "exit_code", "own_hook"]
 pytestmark = [pytest.mark.timeout(400), pytest.mark.parametrize("mode", ["transparent", "model-aware"])]
 
 
-def test_each_form_is_recovered_as_a_hardware_failure(stub, tmp_path, mode):
-    job = stub.assert_recovers(
-        [SCRIPT, mode], extra=[str(tmp_path), *FORMS], spares=len(FORMS), timeout_s=300
-    )
+def test_each_form_is_recovered_as_a_hardware_failure(stub, mode):
+    job = stub.assert_recovers([SCRIPT, mode], extra=FORMS, spares=len(FORMS), timeout_s=300)
     assert [incident["cause"] for incident in job.ledger("incident_closed")] == ["hardware"] * len(FORMS)
 
 
-def test_assert_that_cublas_reports_is_the_scripts_error(stub, tmp_path, mode):
-    job = stub.run([SCRIPT, mode, str(tmp_path), "assert_in_cublas"], spares=1)
+def test_assert_that_cublas_reports_is_the_scripts_error(stub, mode):
+    job = stub.run([SCRIPT, mode, "assert_in_cublas"], spares=1)
     assert job.status == 1 and "the script failed in rank 1" in job.output, job.output
 
 

@@ -44,6 +44,14 @@ MAX_MARKER_BYTES = 256
 _PAGE_BYTES = 4096
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
+# These look at a file that the script is about to write, but do the same whether or not it exists.
+_INDIFFERENT_FUNCTIONS = {
+    "shutil.copy",
+    "shutil.copy2",
+    "shutil.copyfile",
+    "posixpath.realpath",
+    "pathlib.resolve",
+}
 
 FULL = f"the lost rank made more than {LIMITS_TEXT}, since its last step, and the later ones happen twice"
 
@@ -174,7 +182,7 @@ class FileReplay:
 
     def _note_lookup(self, path: str) -> None:
         """Report a marker that the script finds at a point where the lost rank had not written it yet."""
-        if path in self._unwritten_markers:
+        if path in self._unwritten_markers and not _is_called_by(_INDIFFERENT_FUNCTIONS):
             self._unwritten_markers.remove(path)
             self._on_marker(path)
 
@@ -218,7 +226,8 @@ class FileReplay:
 
     def for_metadata(self, path: str) -> str | None:
         """Return where to change a file's mode, owner or times, or None to skip the change."""
-        self._unwritten_markers.discard(path)  # `Path.touch` does not open a file that exists
+        if path in self._unwritten_markers and _is_called_by({"pathlib.touch"}):
+            self._unwritten_markers.remove(path)  # `touch` does not open a file that exists
         state, fate = self.state(path), self._past.fate(path)
         return path if state is None and not fate.affected else None
 
@@ -291,7 +300,8 @@ class FileReplay:
         if fate.state is not None and flags & os.O_CREAT and flags & os.O_EXCL:
             self._note_lookup(path)
             raise kernel.error(errno.EEXIST, path)
-        self._unwritten_markers.discard(path)
+        if flags & os.O_TRUNC or fate.state is None or not fate.state.size_bytes:
+            self._unwritten_markers.discard(path)  # the open file shows nothing of the lost rank's
         operation = None
         if (effect := opening_effect(flags, exists=fate.state is not None)) is not None:
             operation = self._take(effect, path, "")
@@ -386,6 +396,15 @@ class FileReplay:
             own for own in self._own.copy() if os.path.dirname(own) == folder and is_temporary(own)
         ]
         return bool(counterparts) and all(self._own[own] or paths.status(own) is None for own in counterparts)
+
+
+def _is_called_by(functions: set[str]) -> bool:
+    """Whether the stack has any of `functions`, each given as its top-level package and its name."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if f"{package}.{frame.f_code.co_name}" in functions:
+            return True
+    return False
 
 
 def _is_called_by_tempfile() -> bool:

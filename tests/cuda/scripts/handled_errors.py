@@ -1,6 +1,6 @@
-"""DDP whose GPU errors pass through the script's own handlers: `handled_errors.py MODE [FOLDER FORM...]`.
+"""DDP whose GPU errors pass through the script's own handlers: `handled_errors.py MODE [FORM...]`.
 
-The ranks take turns to fail once in each form, five steps apart. FOLDER remembers which faults have happened.
+The ranks take turns to fail once in each form, five steps apart.
 """
 
 import importlib
@@ -16,7 +16,9 @@ from tests.cuda.stub import control
 
 STEPS = 30
 MODE = sys.argv[1]
-FORMS = sys.argv[3:]
+FORMS = sys.argv[2:]
+# Remembers which faults have happened. A marker among the script's own files would make the recovery unverified.
+MARKERS = Path(os.environ.get("KEEPSTEP_RUN_DIR", ""), "faults")
 LAUNCH_FAILURE = "CUDA driver error: unspecified launch failure"
 
 
@@ -42,15 +44,16 @@ def own_hook():
 
 
 def assert_in_cublas():
-    Path(sys.argv[2], "assert_in_cublas").unlink()  # an index error recurs
+    (MARKERS / "assert_in_cublas").unlink()  # an index error recurs
     control.inject_cuda_error(710)  # cudaErrorAssert
     raise RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED")
 
 
 def train_step(step):
     for number, form in enumerate(FORMS, 1):
-        marker = Path(sys.argv[2], form)
+        marker = MARKERS / form
         if step == 5 * number and dist.get_rank() == number % 2 and not marker.exists():
+            MARKERS.mkdir(exist_ok=True)
             marker.touch()
             globals()[form]()
     loss = model(torch.randn(4, 8).cuda()).square().mean()

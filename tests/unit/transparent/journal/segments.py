@@ -337,9 +337,21 @@ def marker_that_is_exclusive():
     return False
 
 
+def marker_that_is_measured():
+    with open("done", "a") as file:
+        return not file.tell() and file.write("yes")
+
+
+def marker_that_is_stamped():
+    with contextlib.suppress(FileNotFoundError):
+        return os.utime("done")
+    return Path("done").write_text("yes")
+
+
 def marker_that_is_only_written():
     Path("done").touch()
-    Path("step").write_text("7")
+    Path("step").resolve().write_text("7")
+    shutil.copy("step", "best")
     return os.path.exists("done")
 
 

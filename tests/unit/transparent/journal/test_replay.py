@@ -59,6 +59,8 @@ def test_effects_happen_once(tmp_path, segment):
         ("marker_that_is_looked_up", "marker done"),
         ("marker_that_is_listed", "marker done"),
         ("marker_that_is_exclusive", "marker done"),
+        ("marker_that_is_measured", "marker done"),
+        ("marker_that_is_stamped", "marker done"),
         ("changed_in_place", "last.pt in place"),
         ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
         ("sql_virtual_table", "runs.db may be repeated or lost"),
