@@ -8,6 +8,8 @@ RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
 DEMO_STAMP := $(VENV)/.keepstep-demo-installed
 INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-compile -c $(CONSTRAINTS)
+# The packages' own tests and Transformers' many models are a third of the installed code, and few are ever imported.
+COMPILE := $(RUN)/python -W ignore -m compileall -qq -x 'site-packages/(.*/tests|transformers/models)/'
 TEST_FLAGS ?=
 DEMO_FLAGS ?=
 SOAK_KILLS ?= 50
@@ -140,11 +142,11 @@ $(RUN)/python:
 	@$(VENV_PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
 	  echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }
 
-# Tests need every module compiled, or their first imports count against timeouts. Unlike pip, compileall uses all
-# cores and includes what `make demo` installed. It fails on the files that some packages ship for other Pythons.
+# Tests need modules compiled, or their first imports count against timeouts. Unlike pip, compileall uses all cores
+# and includes what `make demo` installed. It fails on the files that some packages ship for other Pythons.
 $(STAMP): constraints.txt pyproject.toml | $(RUN)/python
 	$(INSTALL) -e '.[dev]'
-	@$(RUN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
+	@$(COMPILE) -j0 $(VENV)/lib || true
 	@touch $(STAMP) $(DEMO_STAMP)
 
 # The demo imports few of the installed modules, and compiles those as it goes.
@@ -210,7 +212,7 @@ stacks: $(STACKS)/.installed
 
 $(STACKS)/.installed: tests/stacks/requirements.txt | $(STAMP)
 	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) -r $<
-	@$(RUN)/python -W ignore -m compileall -qq $(STACKS) || true
+	@$(COMPILE) $(STACKS) || true
 	@touch $@
 
 test-stacks: venv stacks
