@@ -31,6 +31,7 @@ class Mutant:
 
     @property
     def name(self) -> str:
+        """The position and the kind. An operand such as `a and b` shares them with its own first operand."""
         return f"{self.path}:{self.node.lineno}:{self.node.col_offset}:{self.kind}"
 
     def describe(self) -> str:

@@ -20,9 +20,9 @@ def test_interrupt_fails_the_running_collective():
     worker = worker_in(WorkerPhase.RUN)
     token = worker.token
     worker.interrupt_step()
+    assert not worker.communicator.waiting
     worker.saw_failure(worker.communicator, token)  # a callback from before the interrupt
     assert [type(call.args[0]) for call in worker.handle.call_args_list] == [CollectiveFailed]
-    assert not worker.communicator.waiting
 
 
 @pytest.mark.parametrize(
