@@ -156,7 +156,9 @@ def test_mirror_returns_to_its_own_node_within_the_step_that_times_out(nodes, mo
     time_out_on("b", monkeypatch)
     rank = unchecked(Rank(nodes, own_node="a", resumes_script=resumes_script))
     with rank.start(), stalled_store(nodes.stores["b"], monkeypatch):
-        rank.train(3).mirror.assign("b", 0, 0)
+        # The last update's checksums leave in the background. A real step is long enough for them to arrive.
+        assert rank.train(3).mirror.flush()
+        rank.mirror.assign("b", 0, 0)
         train_covered(rank, "a")
         assert (rank.reports[-1].node, rank.reports[-1].failure) == ("b", "unreachable")
         assert rank.mirror._uplink._writer.sent_bytes < rank.shard().state_bytes(), (
