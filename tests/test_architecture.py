@@ -21,6 +21,7 @@ def graph():
     return grimp.build_graph("keepstep", include_external_packages=True, cache_dir=None)
 
 
+@pytest.mark.slow
 def test_no_import_cycles(graph):
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     imports["keepstep"] = set()  # loads the public API on demand
@@ -80,6 +81,7 @@ def test_cli_starts_without_torch():
     assert done.returncode == 0, f"the CLI imported torch\n{done.stderr}"
 
 
+@pytest.mark.slow
 def test_every_module_has_a_docstring():
     missing = [
         str(path.relative_to(ROOT))
@@ -182,6 +184,7 @@ def test_all_patches_use_the_one_mechanism():
 NCCL_FUNCTION = re.compile(r"""[."']p?nccl[A-Z]\w+["'(]""")
 
 
+@pytest.mark.slow
 def test_nccl_is_called_only_through_pytorch():
     """A direct call would bypass the locks with which PyTorch's threads share a communicator."""
     assert NCCL_FUNCTION.search("library.ncclCommAbort(handle)")

@@ -109,6 +109,7 @@ def test_seed_is_deterministic(seed: int) -> None:
     assert run_seed(seed, trace=True) == run_seed(seed, trace=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
 def test_reproduction_command_prints_the_same_trace(hash_seed: str) -> None:
     outcome = run_seed(3, trace=True)

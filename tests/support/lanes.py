@@ -30,11 +30,9 @@ PATHS = {
 # These run in `quick` instead of their own lane: a sample of real jobs in both modes, and of the model check.
 SMOKE = (
     "tests/transparent/test_loops.py::test_module_level_loop",
-    "tests/transparent/test_launch.py::test_a_lost_node_is_recovered_and_reported_as_unverified",
-    "tests/transparent/test_mirrors.py::test_zero_is_rebuilt_with_and_without_a_survivor",
     "tests/transparent/test_drills.py::test_every_script_is_drilled_or_has_a_reason_not_to_be",
-    "tests/compat/test_checkpoints.py::test_stored_checkpoint_resumes_and_survives_a_kill[v0_5_0-transparent-ddp]",
-    "tests/compat/test_released.py",
+    "tests/compat/test_released.py::test_commands_flags_routes_and_python_names_remain",
+    "tests/compat/test_released.py::test_released_script_and_settings_run_with_the_same_outputs[v0_5_0]",
     "tests/environments/test_ordinary_user.py",
     "tests/model/test_model.py::test_invariants_hold_in_every_state[recovery-a zombie]",
 )

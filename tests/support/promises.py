@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PAGE = "docs/promises.md"
-CASE = re.compile(r"`([\w/]+\.py::[^`]+)`")
+CASE = re.compile(r"`([\w/]+\.py(?:::[^`]+)?)`")
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,7 +16,7 @@ class PromiseProof:
     """A promise or a supported library, and one test that proves it.
 
     Attributes:
-        nodeid: A function, one case of a parametrized function, or a class.
+        nodeid: A function, one case of a parametrized function, a class or a file.
     """
 
     claim: str

@@ -48,6 +48,7 @@ def test_gate_runs_the_lane_of_every_promise() -> None:
     assert parts_by_lane("test", "test-gate") == {lane: {"1/1"} for lane in needed}
 
 
+@pytest.mark.slow
 def test_nightly_shares_run_every_part_of_every_other_lane() -> None:
     workflow = yaml.safe_load((lanes.ROOT / ".github/workflows/nightly.yml").read_text())
     shares = workflow["jobs"]["extended"]["strategy"]["matrix"]["share"]

@@ -77,6 +77,7 @@ def test_only_new_lines_of_a_renamed_file_are_mutated(root):
     assert [mutant.name for mutant in changed_mutants(root, "HEAD")] == ["keepstep/bounds.py:3:7:guard"]
 
 
+@pytest.mark.slow
 def test_seed_decides_the_sample(root, capsys):
     write(root, "keepstep/untracked.py", SOURCE * 10)
 

@@ -48,6 +48,7 @@ def test_control_characters_are_written_as_in_python() -> None:
     assert for_terminal(shown) == shown
 
 
+@pytest.mark.slow
 def test_every_control_in_the_unicode_database_is_escaped() -> None:
     overrides = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     controls = [

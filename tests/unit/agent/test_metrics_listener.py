@@ -61,6 +61,7 @@ def test_open_listener_needs_no_token_on_loopback() -> None:
     with_listener(scenario, open_to_all=True)
 
 
+@pytest.mark.slow
 def test_slow_and_oversized_requests_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_listener, "REQUEST_TIMEOUT_S", 0.5)
 

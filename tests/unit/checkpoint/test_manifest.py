@@ -30,6 +30,7 @@ def test_reformatted_manifest_is_equal(tmp_path, encoding):
     assert read(tmp_path, text.replace("\n", "\r\n").encode(encoding)) == MANIFEST
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_or_truncation_changes_a_value(tmp_path):
     data = MANIFEST.encode()
     for at in range(len(data) - 1):

@@ -39,12 +39,14 @@ def assert_intact(path):
     assert all(torch.equal(load(path, rank, 2)["weight"], WEIGHTS["weight"]) for rank in range(2))
 
 
+@pytest.mark.slow
 def test_replicas_that_both_create_a_file_save_it(buckets, monkeypatch):
     before_next_call(monkeypatch, data_files, "write_tensors", lambda: write(buckets[1], 1))
     write(buckets[0], 0)
     assert_intact(buckets[0] / "step-5")
 
 
+@pytest.mark.slow
 def test_claim_that_is_refused_at_its_close_is_lost(buckets, monkeypatch):
     before_next_call(monkeypatch, os, "close", (buckets[1] / "claim").touch)
     assert not layout.claim(buckets[0] / "claim")

@@ -96,6 +96,7 @@ def test_export_names_a_stage_that_is_missing_or_incomplete(tmp_path, capsys):
     assert json.loads(metadata["unnamed"]) == ["optimizer.params.0"]
 
 
+@pytest.mark.slow
 def test_export_holds_few_data_files_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "FILE_BYTES", 1 << 20)
     path = save(

@@ -234,6 +234,7 @@ def test_monitor_that_outlived_its_hosts_gives_no_verdict(net: Net) -> None:
     assert "No diagnosis: fewer than two hosts" in net("diagnose", "--run", str(save(Path("run"), by_name)))
 
 
+@pytest.mark.slow
 def test_views_name_the_rail(net: Net, served: dict) -> None:
     collector, rails = Collector(), SimulatedRails(3)
     rails.fleets["ib0"].lost["h1"] = 1

@@ -142,6 +142,7 @@ def black_hole(host: str, port: int) -> Iterator[None]:
                 return
 
 
+@pytest.mark.slow
 def test_agent_connects_when_first_address_of_name_is_unresponsive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,6 +35,7 @@ def test_value_without_effect_is_named() -> None:
     assert "only 1 turns Keepstep off" in warning
 
 
+@pytest.mark.slow
 def test_every_variable_in_the_source_is_known() -> None:
     """A command that a worker starts inherits these, and must not warn about them."""
     names = set()

@@ -235,6 +235,7 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:

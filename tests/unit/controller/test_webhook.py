@@ -98,6 +98,7 @@ class Harness:
         self.hook = Webhook(url, secret, "job-1", lambda text, level: self.logs.append(text), **limits)
 
 
+@pytest.mark.slow
 def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     async def run() -> None:
         harness = Harness(receiver.url)
@@ -126,6 +127,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     assert len({headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen}) == 2
 
 
+@pytest.mark.slow
 def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
     """The limits are those in docs/reference/deployment/webhooks.md: 2,000 characters and 100 entries."""
     victims = [{"rank": rank, "reason": "y" * 10_000} for rank in range(2000)]
@@ -146,6 +148,7 @@ def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
     assert len(body) < 210_000
 
 
+@pytest.mark.slow
 def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> None:
     receiver.answers = [500, "hang", 503, 200]
 
@@ -166,6 +169,7 @@ def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> No
     assert len(set(stats[:4])) == 1, "retries keep the delivery id"
 
 
+@pytest.mark.slow
 def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: Receiver) -> None:
     receiver.answers = [302]
 
@@ -199,6 +203,7 @@ def test_queue_and_close_are_bounded_when_the_receiver_is_down(closed_url: str) 
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
     receiver.answers = [503, 204]
 
@@ -219,6 +224,7 @@ def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
     assert last["end"] == {"exit_code": 137, "reason": "rank 1 died", "step": 12}
 
 
+@pytest.mark.slow
 @needs("openssl", shutil.which("openssl"), "needs openssl to make a certificate")
 def test_untrusted_certificate_prevents_delivery(tmp_path: Path) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "cert.pem"

@@ -33,6 +33,7 @@ def test_durations_with_units(parts) -> None:
     assert total_s >= 1e9 or parsers.duration(text) == total_s
 
 
+@pytest.mark.slow
 @seeded
 @given(floats(0, 9e8))
 def test_seconds_prices_and_numbers(text) -> None:
@@ -45,6 +46,7 @@ def test_integers(value, form) -> None:
     assert count(form.format(value), "x", least=-(2**128), most=2**128) == value
 
 
+@pytest.mark.slow
 @seeded
 @given(digits, space, st.sampled_from(["", *"kmgKMG"]), st.sampled_from(["", "b", "B", "iB", "i"]))
 def test_sizes(amount, gap, unit, suffix) -> None:

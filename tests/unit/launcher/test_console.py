@@ -105,6 +105,7 @@ def test_unencodable_text_is_escaped(tmp_path: Path) -> None:
     assert (tmp_path / "out").read_text() == "caf\\xe9 \\udcff\n"
 
 
+@pytest.mark.slow
 def test_progress_is_shown_when_it_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "PLAIN_PROGRESS_S", 0.02)
     with opened(tmp_path / "out") as out:
@@ -114,6 +115,7 @@ def test_progress_is_shown_when_it_changes(tmp_path: Path, monkeypatch: pytest.M
     assert (tmp_path / "out").read_text() == "keepstep: step 5\n"
 
 
+@pytest.mark.slow
 def test_terminal_shows_the_live_table_below_the_lines() -> None:
     from rich.text import Text
 

@@ -61,6 +61,7 @@ def length_in_sqlite(path):
 # ---- readers ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("switches", [NFS, {**NFS, "locks": "local"}, BUCKET])
 def test_another_machine_sees_each_entry_at_once(file_server, monkeypatch, switches):
     monkeypatch.setattr(store, "MAX_TAIL_BYTES", 5000)
@@ -232,6 +233,7 @@ def test_writer_outlasts_failing_storage(file_server, caplog):
 # ---- one writer ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("locks", [True, "local", False])
 def test_second_machine_cannot_write(file_server, monkeypatch, locks):
     monkeypatch.setattr(writer_lock, "RENEW_S", 0.02)

@@ -187,6 +187,7 @@ def open_with_version(path: Path, version: int) -> LedgerReader:
     return LedgerReader(path)
 
 
+@pytest.mark.slow
 def test_non_ledger_file_is_a_one_line_error(path: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no ledger"):
         LedgerReader(path)

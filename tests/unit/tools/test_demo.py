@@ -73,6 +73,7 @@ def test_different_final_state_is_not_identical() -> None:
     assert not demo.evaluate(reports(), reports(kill_after=4, digest="ab"), SENT, INCIDENT).identical
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("digest", "lost", "code"), [("aa", 0, 0), ("ab", 0, 1), ("aa", 1, 1)])
 def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, digest: str, lost: int, code: int
@@ -200,6 +201,7 @@ def test_trend_spans_lowest_to_highest_bar() -> None:
     assert trend([3.0, 2.0, 1.0])[-1] == "▁"
 
 
+@pytest.mark.slow
 def test_chart_is_a_nonempty_png(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "loss.png"
     draw_comparison(

@@ -333,6 +333,7 @@ def test_standalone_verifier_names_first_bad_entry(
         assert (reader.verify().flaw or "").startswith(flaw)
 
 
+@pytest.mark.slow
 def test_damaged_ledger_gives_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place = write_ledger(killed_and_rebuilt(), tmp_path / "run")
     tamper(place / "ledger.sqlite", "DROP TABLE head")

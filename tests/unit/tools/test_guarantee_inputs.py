@@ -161,6 +161,7 @@ def test_dates_may_be_far_away_or_spelled_out_but_not_ambiguous(tmp_path: Path, 
     assert "ambiguous" in guarantee(capsys, "report", place, "--from", "01/02/2024", code=2)
 
 
+@pytest.mark.slow
 def test_unreadable_input_is_refused_in_one_line(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +222,7 @@ def lines_executed(*arguments: str) -> int:
     return executed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "size"), [(many_incidents, 20), (many_corrections, 10), (many_jobs, 3)])
 def test_report_does_linear_work(write: Callable[[Path, int], None], size: int, tmp_path: Path) -> None:
     work = []

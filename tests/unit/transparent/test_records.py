@@ -55,6 +55,7 @@ def test_record_of_another_job_or_rank_is_rejected(identity):
         RecordCodec(*identity).decode(encode(make_record()))
 
 
+@pytest.mark.slow
 def test_any_changed_or_missing_byte_is_rejected():
     data, generator = encode(make_record()), random.Random(1)
     for at in [*range(0, 420, 7), *(generator.randrange(len(data)) for _ in range(10))]:

@@ -24,6 +24,7 @@ def record(payload: bytes, sequence: int = 1, **changed: object) -> RecordSent:
     return RecordSent(sequence=sequence, payload=payload, **(values | changed))
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=4000), st.binary(max_size=4000))
 def test_any_record_round_trips_after_any_other(before: bytes, after: bytes) -> None:
@@ -49,6 +50,7 @@ def test_delta_against_the_wrong_record_is_rejected() -> None:
             unpack_record(frame, wrong)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_corrupt_frame_raises_or_yields_the_original_payload(data: st.DataObject) -> None:

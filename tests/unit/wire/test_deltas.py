@@ -39,6 +39,7 @@ def pairs(draw: st.DrawFn) -> tuple[Announce, Announce]:
     return made[0], made[1]
 
 
+@pytest.mark.slow
 @given(pairs())
 def test_encoded_delta_reproduces_the_announcement(pair: tuple[Announce, Announce]) -> None:
     old, new = pair

@@ -4,10 +4,13 @@ import asyncio
 import threading
 import time
 
+import pytest
+
 from keepstep import clock
 from keepstep.wire.event_loop import DaemonLoop
 
 
+@pytest.mark.slow
 def test_timers_survive_a_pause_right_after_a_tick(monkeypatch):
     tick = clock.tick
 

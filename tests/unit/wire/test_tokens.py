@@ -185,6 +185,7 @@ def test_compare_digest_alone_decides_each_token_check(
     assert accepts(WRONG_TOKEN, directory)
 
 
+@pytest.mark.slow
 def test_no_secret_is_compared_with_equality_operators() -> None:
     """`==` stops at the first difference, which leaks how much of a guess was right."""
     package = Path(keepstep.__file__).parent

@@ -201,6 +201,7 @@ def test_candidate_that_votes_for_another_node_is_not_elected(tmp_path: Path) ->
     assert not asyncio.run(follower._run_ballot(trial=False))
 
 
+@pytest.mark.slow
 def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
     async def elect(follower: Follower) -> None:
         running = asyncio.create_task(follower.run())

@@ -37,6 +37,7 @@ def test_nvidia_smi_failure_includes_stderr_and_exit_code(
     assert "Unable to determine the device handle" in text and source == "nvidia-smi failed (15)"
 
 
+@pytest.mark.slow
 def test_hung_nvidia_smi_is_killed_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """nvidia-smi hangs when the driver does."""
     text, source = devices(tmp_path, monkeypatch, f"echo $$ > {tmp_path}/pid; exec sleep 600", deadline_s=0.5)

@@ -84,6 +84,7 @@ def test_newest_record_comes_from_the_ranks_own_node_or_else_its_backup(tmp_path
     run(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_lookup_stops_at_the_predecessors_final_record(tmp_path: Path) -> None:
     async def scenario(nodes: Cluster) -> None:
         with socket.socket() as unresponsive:  # accepts but never replies, like a stalled node

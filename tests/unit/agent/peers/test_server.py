@@ -143,6 +143,7 @@ def test_fencing_closes_open_connections(tmp_path: Path) -> None:
     run(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_tls_encrypts_traffic_and_requires_a_client_certificate(tmp_path: Path) -> None:
     files, foreign = Authority(tmp_path / "ca").issue("node"), Authority(tmp_path / "other").issue("node")
 

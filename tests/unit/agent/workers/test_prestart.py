@@ -43,6 +43,7 @@ async def start(folder: Path, code: str) -> PrestartedProcess:
     return idle
 
 
+@pytest.mark.slow
 def test_process_takes_the_identity_and_logs_of_the_next_worker(tmp_path: Path) -> None:
     async def scenario() -> None:
         exited = asyncio.Event()
@@ -67,6 +68,7 @@ def test_process_with_another_environment_is_discarded(tmp_path: Path) -> None:
     assert not cleanup.users_of(tmp_path) and not list(tmp_path.glob("logs/*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "available_bytes", "warning"),
     [("exit(3)", 8 << 30, "successor-of-0.stderr"), (SLEEPS, 0, "memory is short")],

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 from typing import Any
 
+import pytest
+
 from keepstep.client.views import status as status_view
 from keepstep.client.views.console import Console
 from keepstep.core.actions import StartWorker
@@ -46,6 +48,7 @@ def render(status: dict[str, Any]) -> str:
     return console.export_text()
 
 
+@pytest.mark.slow
 def test_truncated_status_renders_like_full_status() -> None:
     job = trained(nodes=80)
     job.send(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
@@ -89,6 +92,7 @@ def test_many_connected_nodes_take_one_line() -> None:
     assert "65 nodes, all connected" in render(whole)
 
 
+@pytest.mark.slow
 def test_truncated_status_is_much_cheaper_than_full_status() -> None:
     """It is built about once a second, and blocks the controller's event loop."""
     machine = trained(nodes=400).machine

@@ -132,6 +132,7 @@ def _fields(hello: AgentHello) -> dict[str, Any]:
     return {name: getattr(hello, name) for name in hello.__dataclass_fields__}
 
 
+@pytest.mark.slow
 def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.HeartbeatResumed: END})
 
@@ -152,6 +153,7 @@ def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
     assert silent.node == "n" and silent.silent_s > 1.0
 
 
+@pytest.mark.slow
 def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
@@ -179,6 +181,7 @@ def test_intervals_grow_with_the_number_of_agents() -> None:
     assert beats.welcome(last).heartbeat_s == 0.5 and first._queue.empty(), "sent only once"
 
 
+@pytest.mark.slow
 def test_agent_is_only_disconnected_when_its_queue_overflows(tmp_path: Path) -> None:
     flood = [act.StandBy(worker=4, rehearse_rank=1)] * (connection.MAX_WAITING_MESSAGES + 50)
     machine = ScriptedMachine(

@@ -125,6 +125,7 @@ def test_incomplete_request_is_aborted_at_the_deadline(
     run_with_stop(tmp_path, scenario)
 
 
+@pytest.mark.slow
 def test_request_deadline_after_a_tls_disconnect_raises_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +150,7 @@ def test_request_deadline_after_a_tls_disconnect_raises_nothing(
     assert errors == []
 
 
+@pytest.mark.slow
 def test_fragments_count_towards_the_first_message_limit(tmp_path: Path) -> None:
     async def scenario(job: Job) -> None:
         async with connect(job.websocket_url, proxy=None) as client:

@@ -56,6 +56,7 @@ class Nodes:
         asyncio.run(asyncio.wait_for(end(), 60))
 
 
+@pytest.mark.slow
 def test_files_are_collected_despite_an_unresponsive_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,6 +88,7 @@ def test_hard_stop_interrupts_collection(tmp_path: Path, monkeypatch: pytest.Mon
     Nodes(tmp_path).collect(abort=True)
 
 
+@pytest.mark.slow
 def test_files_over_the_size_limit_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_collection, "TIMEOUT_S", 0.5)
     monkeypatch.setattr(log_collection, "MAX_BYTES", len("evidence-files 4") + 4)

@@ -106,6 +106,7 @@ def test_node_of_the_missing_rank_is_notified() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_no_requests_during_progress_and_no_notice_without_a_missing_rank() -> None:
     async def scenario() -> None:
         nodes = Nodes(rank_state(0, 5), rank_state(1, 5), rank_state(2, 5))

@@ -89,6 +89,7 @@ def assert_no_better(old: Any, new: Any, seed: int) -> None:
     assert (new["gpu_time"]["kept"] or 0) <= (old["gpu_time"]["kept"] or 0), seed
 
 
+@pytest.mark.slow
 def test_adjacent_periods_add_up_and_agree_on_every_contract_year() -> None:
     for seed in SEEDS:
         rng, jobs, now_s = fleet(seed)

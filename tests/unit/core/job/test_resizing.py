@@ -192,6 +192,7 @@ def refuse(job, saved_size):
     )
 
 
+@pytest.mark.slow
 def test_job_returns_to_its_size_if_the_script_refuses_a_larger_one():
     job = growing()
     job.save(10)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
+
 from keepstep.core.state.incident import MemberTimes
 from tests.support.work import work_done
 
@@ -37,6 +39,7 @@ def test_slowest_members_match_a_full_scan() -> None:
         assert times.slowest(COUNT) == [{"worker": n, **each[n]} for n in slowest[:COUNT]], seed
 
 
+@pytest.mark.slow
 def test_selection_time_is_linear_for_simultaneous_resumes() -> None:
     def work(count: int) -> int:
         times = MemberTimes()

@@ -76,6 +76,7 @@ def test_resize_after_an_epochs_last_batch_starts_the_next_epoch():
     assert steps[9:] == train(distributed, [(3, 99)], epochs=2)[0][11:]
 
 
+@pytest.mark.slow
 def test_persistent_workers_load_the_same_samples():
     def with_workers(ranks, rank):
         return distributed(ranks, rank, num_workers=1, persistent_workers=True)

@@ -112,6 +112,7 @@ def test_killed_loader_worker_is_replaced_and_no_batch_differs(persistent):
         assert same(got, expected), at
 
 
+@pytest.mark.slow
 def test_sample_that_kills_its_worker_raises_promptly_after_three_retries(monkeypatch):
     try_get_data, attempts = WatchedIterator._try_get_data, []
 
@@ -134,6 +135,7 @@ def test_sample_that_kills_its_worker_raises_promptly_after_three_retries(monkey
     assert attempts
 
 
+@pytest.mark.slow
 def test_worker_death_does_not_raise_in_user_code_after_a_plain_loader_ran():
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     torch.utils.data._utils.signal_handling._SIGCHLD_handler_set = False
@@ -172,6 +174,7 @@ class LockedDataset:
             return torch.tensor(index)
 
 
+@pytest.mark.slow
 def test_closing_a_cursor_lets_its_workers_release_shared_locks():
     dataset = LockedDataset()
     cursor = Cursor(DataLoader(dataset, num_workers=1), 1)

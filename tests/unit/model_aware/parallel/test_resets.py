@@ -50,6 +50,7 @@ def identical(tmp_path_factory, prefork):
     return {name: all(equal(*ranks[index]) for ranks in results) for index, name in enumerate(JOBS)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_matches_the_baseline_after_exceptions_and_resets(kind, identical):
     assert identical[kind]

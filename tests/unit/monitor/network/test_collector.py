@@ -90,6 +90,7 @@ def test_lasting_delay_stops_counting_as_queueing(fleet, collector):
     assert cells[-1].queueing_ns == EXCESS_NS[1]
 
 
+@pytest.mark.slow
 def test_lossy_uplink_is_confirmed_in_the_second_window_and_clears(fleet, collector):
     fleet.lost["h1"] = 1
     fleet.run(collector)

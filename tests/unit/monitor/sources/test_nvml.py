@@ -144,6 +144,7 @@ HEALTHY = {
 }
 
 
+@pytest.mark.slow
 def test_old_binding_gives_all_other_readings(machine: Machine, tmp_path: Path, library: Path) -> None:
     absent = "nvmlDeviceGetTemperatureV nvmlDeviceGetMarginTemperature nvmlDeviceGetSramEccErrorStatus"
     expected = readings_of(machine.read(gpus=1, **gpu(0, **HEALTHY)), "gpu0")

@@ -106,6 +106,7 @@ def test_correlated_or_repeated_failures_use_more_spares(worse: Deviations) -> N
     assert hard.goodput < plain.goodput
 
 
+@pytest.mark.slow
 def test_repeat_failures_affect_every_strategy() -> None:
     """If half of the repaired machines stay faulty, failures double, most of them soon after another."""
     for strategy in strategies(MEDIUM):

@@ -59,6 +59,7 @@ METER = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "body", "logged", "replacements", "expected"),
     [

@@ -73,6 +73,7 @@ def test_new_unit_of_a_position_is_refused(resume, loop, changes, reason):
         resume(script(loop), changes)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("loop", [case[0] for case in REFUSED])
 def test_other_settings_of_the_same_loop_are_applied(resume, loop):
@@ -105,6 +106,7 @@ def test_position_that_keeps_its_meaning_continues_with_the_next_sample(resume, 
     assert resume(script(loop), changes)[0][3:] == rest
 
 
+@pytest.mark.slow
 def test_new_seed_is_not_listed_as_applied(resume):
     _, report = resume(script("for x in data:"), {"seed=1": "seed=2"})
     assert not report.applied and report.kept[0].startswith("args.seed was 1 and is 2, but")

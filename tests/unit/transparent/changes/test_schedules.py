@@ -59,6 +59,7 @@ def test_all_of_pytorchs_schedulers_are_covered():
     assert {*PYTORCH, "LRScheduler"} == set(lr_scheduler.__all__)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [MORE_STEPS, LOWER_RATE], ids=["steps", "rate"])
 @pytest.mark.parametrize("name", PYTORCH)
 def test_pytorch_schedule_follows_its_new_settings(resume, name, changes):
@@ -81,6 +82,7 @@ def test_transformers_schedules_follow_their_new_settings(resume):
         check(resume, scheduler, MORE_STEPS | LOWER_RATE, f"scheduler.step({metric})")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheduler", "changes", "stepping"),
     [

@@ -55,6 +55,7 @@ def test_exit_barrier_does_not_pair_with_a_step(make_cluster):
     assert all(rank.collectives.watcher.misaligned for rank in cluster.ranks)
 
 
+@pytest.mark.slow
 def test_slow_rank_is_not_misaligned(make_cluster):
     def script(rank):
         for late in range(3):

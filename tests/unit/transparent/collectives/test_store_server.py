@@ -47,6 +47,7 @@ def test_key_that_another_rank_has_deleted_stays_deleted(host):
     assert merged(first, second).values() == merged(second, first).values() == {"empty": b""}
 
 
+@pytest.mark.slow
 def test_restore_undoes_the_writes_of_a_lost_rank_without_a_leak(host):
     keys = WrittenKeys()
     descriptors = len(os.listdir("/proc/self/fd"))

@@ -89,6 +89,7 @@ def run(script: str, segment_dir: Path) -> None:
     subprocess.run([sys.executable, "-c", script], env=environment, check=True)
 
 
+@pytest.mark.slow
 def test_inductor_is_loaded_only_with_the_settings_of_the_ranks(tmp_path: Path) -> None:
     run(SCRIPT, tmp_path)
 

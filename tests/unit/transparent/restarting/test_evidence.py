@@ -118,6 +118,7 @@ def guarded():
         lasting.remove()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loaded", "other", "at_s", "torn", "is_newest"),
     [
@@ -144,6 +145,7 @@ def test_only_the_newest_complete_checkpoint_passes(loaded, other, at_s, torn, i
         assert active.require_loaded("train").endswith(loaded)
 
 
+@pytest.mark.slow
 def test_pretrained_weights_and_a_mere_read_are_no_resume():
     save("out/model.pt", 50)
     save("out/last.pt")
@@ -154,6 +156,7 @@ def test_pretrained_weights_and_a_mere_read_are_no_resume():
             active.require_loaded("train")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -207,6 +210,7 @@ def test_stopping_changes_no_attribute_of_a_library():
         shutil.rmtree("out")
 
 
+@pytest.mark.slow
 def test_node_without_a_complete_checkpoint_is_rejected():
     save("out/last.pt", torn=True)
     with guarded() as active, pytest.raises(RejectedError, match="no complete checkpoint"):
@@ -232,6 +236,7 @@ def test_lookups_beyond_the_limit_are_reported(evidence, capsys, excess):
     assert capsys.readouterr().err.count("too many files") == excess
 
 
+@pytest.mark.slow
 def test_watching_updates_breaks_no_graph(evidence):
     class Increment(torch.optim.Optimizer):
         def step(self):
@@ -256,6 +261,7 @@ def test_deepspeeds_empty_update_does_not_end_the_setup(evidence):
     assert evidence._lookups is not None
 
 
+@pytest.mark.slow
 def test_guard_does_not_hide_the_reader_of_a_configuration():
     Path("config.yaml").write_text("rate: 1")
     recorded = []

@@ -292,6 +292,7 @@ def read_files(inputs, files):
     inputs.known.refresh_check()
 
 
+@pytest.mark.slow
 def test_change_beyond_the_limit_of_stored_data_is_named(inputs):
     files = {f"{number}.bin": LARGE[number:][: 1 << 20] for number in range(2)} | {"train.yaml": b"a: 1"}
     read_files(inputs, files)

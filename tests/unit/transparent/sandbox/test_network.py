@@ -209,6 +209,7 @@ def test_a_service_that_is_down_still_counts(tmp_path):
     assert ScriptListeners(os.getpid(), str(tmp_path)).is_service(SocketAddress(str(tmp_path / "absent")))
 
 
+@pytest.mark.slow
 @one_mechanism
 def test_an_event_loops_listener_moves_to_its_real_port_once_that_is_free(site):
     site.run("""

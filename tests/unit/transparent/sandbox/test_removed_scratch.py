@@ -9,6 +9,7 @@ CLEANER = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selection", ["", "-type f", "-type d -empty"])
 def test_damage_is_noticed(site, selection):
     site.run(f"""{CLEANER}
@@ -24,6 +25,7 @@ def test_damage_is_noticed(site, selection):
     assert sorted(site.files()) == ["real"]
 
 
+@pytest.mark.slow
 def test_children_of_the_warm_up_keep_their_files(site):
     site.run(f"""{CLEANER}
         cleanup = cleaner()

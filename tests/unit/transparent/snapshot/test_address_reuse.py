@@ -1,5 +1,7 @@
 """A new object at the address of a dead one does not take on that one's treatment."""
 
+import pytest
+
 from keepstep.transparent.snapshot import Heap
 from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import assert_restorable, write_script
@@ -16,6 +18,7 @@ AT_ADDRESS = """
 """
 
 
+@pytest.mark.slow
 def test_iterator_in_the_place_of_a_walked_large_list_keeps_its_source(tmp_path):
     source = """
     numbers = itertools.count()
@@ -33,6 +36,7 @@ def test_iterator_in_the_place_of_a_walked_large_list_keeps_its_source(tmp_path)
     assert_restorable(write_script(tmp_path, AT_ADDRESS + source), tmp_path)
 
 
+@pytest.mark.slow
 def test_empty_table_of_hooks_in_the_place_of_a_filled_one_is_restored(tmp_path):
     source = """
     held = [collections.OrderedDict(a=1)]

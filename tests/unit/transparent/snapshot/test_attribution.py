@@ -52,6 +52,7 @@ def only_report(tmp_path, value):
     return text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "author"),
     [
@@ -70,12 +71,14 @@ def test_report_of_a_librarys_variable_names_the_library(tmp_path, value, author
     assert OWN_FIX not in text and "Write the loop" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["Own()", "shelf.Wrapper(Own())", "[hashlib.sha256()]"])
 def test_scripts_own_variable_keeps_its_advice(tmp_path, value):
     text = only_report(tmp_path, value)
     assert OWN_FIX in text and "library" not in text
 
 
+@pytest.mark.slow
 def test_argument_of_a_library_gets_both_kinds_of_advice(tmp_path):
     text = only_report(tmp_path, "shelf.Wrapper(hashlib.sha256())")
     assert "the library shelf" in text and f"If it comes from the script: {OWN_FIX}" in text

@@ -16,6 +16,7 @@ def outcome(tmp_path, source, **options):
     return ast.literal_eval(report["outcome"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
@@ -41,6 +42,7 @@ def test_unreadable_state_is_reported_with_its_path(tmp_path, value, reason):
     assert problem.startswith("train().loader.parts['first'][0]: ") and reason in problem
 
 
+@pytest.mark.slow
 def test_unreadable_state_that_is_never_used_again_is_no_problem(tmp_path):
     script = """
         import hashlib
@@ -52,6 +54,7 @@ def test_unreadable_state_that_is_never_used_again_is_no_problem(tmp_path):
     assert outcome(tmp_path, script) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("python", PYTHONS)
 def test_loops_in_c_are_reported(tmp_path, python):
     script = """
@@ -75,6 +78,7 @@ def test_loops_in_c_are_reported(tmp_path, python):
     assert [int(problem.split(":")[1]) for problem in problems] == [11, 12, 13, 14]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "body"),
     [
@@ -102,6 +106,7 @@ def test_a_thread_that_cannot_be_copied_is_reported(tmp_path, before, body):
     assert problem.startswith("thread feeder: it runs prefetch()")
 
 
+@pytest.mark.slow
 def test_a_capture_runs_none_of_the_scripts_code(tmp_path):
     script = """
         import collections
@@ -123,6 +128,7 @@ def test_a_capture_runs_none_of_the_scripts_code(tmp_path):
     assert outcome(tmp_path, script) == ([], "a")
 
 
+@pytest.mark.slow
 def test_objects_die_when_the_script_drops_them(tmp_path):
     script = """
         import weakref
@@ -137,6 +143,7 @@ def test_objects_die_when_the_script_drops_them(tmp_path):
     assert outcome(tmp_path, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("python", PYTHONS)
 def test_changes_to_objects_that_have_long_been_constant_are_captured(tmp_path, python):
     script = """
@@ -171,6 +178,7 @@ def test_changes_to_objects_that_have_long_been_constant_are_captured(tmp_path, 
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("captures_until_scan", [0, 3])
 def test_a_late_change_to_large_data_is_surfaced(tmp_path, captures_until_scan):
     script = f"""
@@ -186,6 +194,7 @@ def test_a_late_change_to_large_data_is_surfaced(tmp_path, captures_until_scan):
     assert outcome(tmp_path, script) == ([], ["data"], True)
 
 
+@pytest.mark.slow
 def test_an_adopted_global_that_becomes_unreadable_is_abandoned(tmp_path):
     script = """
         import hashlib, string
@@ -199,6 +208,7 @@ def test_an_adopted_global_that_becomes_unreadable_is_abandoned(tmp_path):
     assert outcome(tmp_path, script) == (None, "string.cache['hash']", [("string", "cache")], [])
 
 
+@pytest.mark.slow
 def test_pages_stay_few_and_mostly_unchanged_while_the_state_grows():
     heap = Heap(InlineStorages(), isolated=True)
     state = {"constant": [[i] for i in range(1000)], "history": [], "losses": [0.0] * 5000}

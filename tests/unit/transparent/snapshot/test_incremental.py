@@ -154,6 +154,7 @@ def test_growing_list_forms_few_batches():
     assert len(heap._walker._traversal.batches()) < 25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("item", [lambda: torch.rand(()), lambda: {"loss": torch.rand(())}])
 def test_growing_history_of_tensors_is_named_once(item):
     state = {"weights": [torch.rand(()) for _ in range(600)], "losses": []}

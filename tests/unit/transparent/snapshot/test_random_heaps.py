@@ -138,6 +138,7 @@ def captured_nodes(heap, root):
     return {key: node._replace(born=0) for key, node in image.table.items() if key != image.header.root}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 16))]
 )

@@ -50,6 +50,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("launch", "script", "ending"), CASES)
 def test_script_cannot_tell_the_bootstrap_from_python(
     tmp_path: Path, launch, script: str, ending: str

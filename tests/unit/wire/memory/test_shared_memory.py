@@ -226,6 +226,7 @@ def check_records(segment: WorkerSegment) -> list[int]:
     return steps
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
     with WorkerSegment.create(path, worker=0) as segment:
@@ -236,6 +237,7 @@ def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
                 seen.update(check_records(segment))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_latest_four_records_survive_sigkill_during_a_write(path: str) -> None:
     rng = random.Random(1)

@@ -62,10 +62,12 @@ def echo(
             thread.join(10)
 
 
+@pytest.mark.slow
 def test_certificates_from_one_authority_connect(own: Authority) -> None:
     assert echo(own.issue("server"), own.issue("client", ["elsewhere"])) == "ok"
 
 
+@pytest.mark.slow
 def test_each_certificate_error_is_explained(own: Authority, foreign: Authority) -> None:
     client = own.issue("client2")
     assert "not signed by the authority in --tls-ca" in echo(foreign.issue("server"), client)

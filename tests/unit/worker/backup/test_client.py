@@ -225,6 +225,7 @@ def test_restarted_backup_node_receives_the_latest_record(rank: Rank, agent: Any
     assert again.stored_record(rank.lineage(rank.step)) is not None
 
 
+@pytest.mark.slow
 def test_unreachable_backup_node_is_reported_and_the_step_continues(tmp_path: Path, agent: Any) -> None:
     gone = agent("b", "127.0.0.3")
     gone.end()
@@ -235,6 +236,7 @@ def test_unreachable_backup_node_is_reported_and_the_step_continues(tmp_path: Pa
     rank.page.close()
 
 
+@pytest.mark.slow
 def test_newer_generation_interrupts_a_waiting_barrier(tmp_path: Path, agent: Any) -> None:
     rank = Rank(tmp_path, limit_s=600)  # longer than the test may take
     other = agent("b", "127.0.0.3")
@@ -322,6 +324,7 @@ def test_stopped_backup_node_does_not_hold_up_the_other(
     rank.page.close()
 
 
+@pytest.mark.slow
 def test_large_upload_resumes_after_partial_writes_over_tls(
     rank: Rank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -357,6 +360,7 @@ def test_waiting_for_the_slower_node_takes_a_small_share_of_the_time(monkeypatch
 # ---- the store of a generation on another node --------------------------------------------------
 
 
+@pytest.mark.slow
 def test_generation_uses_the_store_on_the_node_it_names(rank: Rank, agent: Any) -> None:
     other = agent("b", "127.0.0.3")
     rank.announce(other)

@@ -79,6 +79,7 @@ def test_barrier_waits_for_the_last_member(ranks: Ranks) -> None:
     wait_all([*works, group[2].barrier(), other[0].barrier(), other[1].barrier()])
 
 
+@pytest.mark.slow
 def test_messages_with_one_tag_stay_in_their_groups(ranks: Ranks) -> None:
     pair = ranks.new_group("a", [2, 1])
     trio = ranks.new_group("b", WORLD)
@@ -95,6 +96,7 @@ def test_messages_with_one_tag_stay_in_their_groups(ranks: Ranks) -> None:
     assert from_any._source_rank() == 0
 
 
+@pytest.mark.slow
 def test_groups_connect_in_any_order_and_leave_no_keys(ranks: Ranks) -> None:
     groups = [ranks.new_group(name, WORLD) for name in "abc"]
     works = []
@@ -111,6 +113,7 @@ def test_groups_connect_in_any_order_and_leave_no_keys(ranks: Ranks) -> None:
     assert ranks.stores[0].num_keys() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_freed", [False, True])
 def test_abort_ends_the_wait_for_a_member(ranks: Ranks, is_freed: bool) -> None:
     member = ranks.new_group("a", WORLD)[0]
@@ -125,6 +128,7 @@ def test_abort_ends_the_wait_for_a_member(ranks: Ranks, is_freed: bool) -> None:
         works[1].get_future().wait()
 
 
+@pytest.mark.slow
 def test_member_that_dies_after_its_arrival_fails_the_collective(ranks: Ranks) -> None:
     member = ranks.new_group("a", [0, 1], connect_timeout_s=0.1)[0]
     work = member.allreduce([torch.ones(1)])
@@ -134,6 +138,7 @@ def test_member_that_dies_after_its_arrival_fails_the_collective(ranks: Ranks) -
     assert not is_rejection(raised.value, member, on_gpu=False)
 
 
+@pytest.mark.slow
 def test_invalid_first_call_is_no_failure_of_the_group(ranks: Ranks) -> None:
     [member] = ranks.new_group("a", [1])
     with pytest.raises(RuntimeError) as raised:

@@ -42,6 +42,7 @@ def in_processes(segments: list[str], run_rank: object) -> list[int]:
     return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
 
 
+@pytest.mark.slow
 def test_all_ranks_get_the_maximum_in_consecutive_barriers(segments: list[str]) -> None:
     def run_rank(rank: int) -> int:
         barrier = make_barrier(segments, rank)

@@ -34,6 +34,7 @@ def end(groups: list[ElasticGroup]) -> None:
         group.registry.fabric.abort()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 6])
 def test_all_ranks_get_the_maximum_in_consecutive_barriers(size: int) -> None:
     groups = connected(0, size)
@@ -73,6 +74,7 @@ def test_barrier_waits_for_the_last_rank_until_aborted() -> None:
     assert outcomes == ["failed"] * 4
 
 
+@pytest.mark.slow
 def test_script_cannot_use_the_barrier_tag() -> None:
     (group,) = connected(0, 1)
     with pytest.raises(UsageError, match="tag 2147483647 is reserved by Keepstep"):

@@ -115,6 +115,7 @@ def test_gather_timeout_names_the_missing_member(agent: StoreServer) -> None:
     store.close()
 
 
+@pytest.mark.slow
 def test_blocked_requests_do_not_delay_others_on_their_connection(agent: StoreServer) -> None:
     store = agent.client()
     values = [bytes([index % 2]) * 2000 for index in range(8)]  # equal ones share their encoding
@@ -162,6 +163,7 @@ def test_store_of_a_group_works_after_the_agents_restart(agent: StoreServer) -> 
         assert store.num_keys() == 1
 
 
+@pytest.mark.slow
 def test_meeting_outlasts_the_agents_restart(agent: StoreServer) -> None:
     with ThreadPoolExecutor() as pool, contextlib.closing(agent.client()) as early:
         meeting = pool.submit(early.meet, {"a": 2}, 60, discard=True)
@@ -174,6 +176,7 @@ def test_meeting_outlasts_the_agents_restart(agent: StoreServer) -> None:
         meeting.result(20)
 
 
+@pytest.mark.slow
 def test_wait_for_an_agent_ends_at_a_timeout_a_check_or_an_abort(agent: StoreServer) -> None:
     with contextlib.closing(agent.client()) as store:
         store.num_keys()

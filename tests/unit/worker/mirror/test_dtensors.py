@@ -57,6 +57,7 @@ def test_uneven_and_empty_shards_are_rebuilt_without_collectives(kernel):
     assert seen.get_total_counts() == 0
 
 
+@pytest.mark.slow
 def test_state_with_its_own_placement_is_recreated():
     with last_of_four_ranks() as (nodes, model), Rank(nodes, model=model).start() as rank:
         parameter = rank.train(1, backward=backward).model[1]

@@ -64,6 +64,7 @@ def test_successor_continues_the_mirror_within_the_memory_limit(nodes, resumes_s
     assert 0.9 * reported_bytes < second.mirror.peak_bytes < 3 * second.shard().state_bytes()
 
 
+@pytest.mark.slow
 def test_old_mirror_stays_until_the_new_one_has_a_committed_step(nodes):
     with unchecked(Rank(nodes)).start() as rank:
         rank.train(3).mirror.assign("b", 0, 0)
@@ -98,6 +99,7 @@ def train_covered(rank, node):
     rank.train(1, update=update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes_script", [False, True])
 def test_mirror_stays_until_the_new_node_has_room(nodes, monkeypatch, resumes_script):
     monkeypatch.setattr(uplink, "FIRST_RETRY_S", 0.0)
@@ -217,6 +219,7 @@ def test_live_rank_steps_back_to_the_previous_step(nodes):
         rank.start().train(2)
 
 
+@pytest.mark.slow
 def test_lost_mirror_does_not_stop_training_and_is_rebuilt(nodes, monkeypatch):
     monkeypatch.setattr(uplink, "FIRST_RETRY_S", 0.0)
     with unchecked(Rank(nodes)).start() as rank:
@@ -297,6 +300,7 @@ def test_period_is_the_longest_within_three_times_the_state(state, period, memor
     assert (cost.period, cost.memory_bytes, cost.traffic_bytes) == (period, memory, traffic)
 
 
+@pytest.mark.slow
 def test_master_weights_cost_the_same_whether_or_not_they_require_gradients(nodes):
     def backward(rank):
         for master in rank.optimizers[0].param_groups[0]["params"]:

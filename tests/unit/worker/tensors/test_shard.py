@@ -348,6 +348,7 @@ def sharded_training():
         return mutated, equal, shapes, kinds
 
 
+@pytest.mark.slow
 def test_sharded_state_is_transferred_as_local_shards():
     mutated, equal, shapes, kinds = in_child(sharded_training)
     assert mutated == [[], []]  # FSDP's unsharding and resharding is not a mutation

@@ -31,6 +31,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     return seen
 
 
+@pytest.mark.slow
 def test_same_host_source_is_read_directly(reads: list[tuple[int, int]]) -> None:
     with source_process(chunks_until_death=0) as (
         address,
@@ -42,6 +43,7 @@ def test_same_host_source_is_read_directly(reads: list[tuple[int, int]]) -> None
     assert {pid for pid, _ in reads} == {process.pid} and sum(count for _, count in reads) == sum(SIZES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", sorted(same_host.FORBIDDEN_ERRNOS))
 def test_forbidden_direct_read_falls_back_to_the_socket(monkeypatch: pytest.MonkeyPatch, reason: int) -> None:
     def refused(pid: int, address: int, into: memoryview) -> None:
@@ -77,6 +79,7 @@ def test_direct_read_fails_if_the_offer_is_withdrawn_meanwhile(monkeypatch: pyte
             copy([server.address], sockets_only=False)
 
 
+@pytest.mark.slow
 def test_live_source_takes_over_from_one_killed_during_direct_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     with source_process(chunks_until_death=99) as (address, process), serving() as server:
         read, died = same_host.read, threading.Event()

@@ -37,6 +37,7 @@ from tests.unit.worker.transfer.helpers import (
 pytestmark = pytest.mark.timeout(60)
 
 
+@pytest.mark.slow
 def test_transfer_from_one_source_is_complete() -> None:
     sent: list[int] = []
     with serving(on_chunk=sent.append) as server:
@@ -47,6 +48,7 @@ def test_transfer_from_one_source_is_complete() -> None:
     assert sent == list(range(len(sent))) and len(sent) > len(SIZES)
 
 
+@pytest.mark.slow
 def test_transfer_is_striped_across_sources() -> None:
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(serving()) for _ in range(3)]
@@ -78,6 +80,7 @@ def test_server_listens_only_on_the_given_address() -> None:
             socket.create_connection(("127.0.0.2", port), timeout=2.0)
 
 
+@pytest.mark.slow
 def test_manifest_and_stream_requests_wait_for_a_late_offer() -> None:
     with serving(key="another") as server:
 
@@ -107,6 +110,7 @@ def test_empty_state_completes_immediately() -> None:
         assert receive([server.address], TOKEN, "empty", nothing, empty, 5.0, threading.Event()).bytes == 0
 
 
+@pytest.mark.slow
 def test_cancellation_is_prompt_in_every_phase() -> None:
     silent = fake_source(stay_silent)
     with silent as address, serving(key="another") as server:
@@ -127,6 +131,7 @@ def test_deadline_error_names_the_late_source() -> None:
         copy([address], deadline_s=0.3, stall_s=600.0)
 
 
+@pytest.mark.slow
 def test_invalid_offers_are_rejected_and_close_frees_the_port() -> None:
     with serving() as server:
         state = make_state()

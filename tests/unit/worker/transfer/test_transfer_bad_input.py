@@ -59,6 +59,7 @@ def test_corrupted_chunk_is_requested_again() -> None:
         assert matches_source(state) and received.bytes == sum(SIZES)
 
 
+@pytest.mark.slow
 def test_source_that_always_corrupts_is_dropped() -> None:
     with serving() as server, proxy(server.address, flip(1000)) as address:
         with pytest.raises(TransferError, match=rf"{address}: several chunks had a wrong checksum"):
@@ -111,6 +112,7 @@ def test_handshake_for_another_address_is_rejected() -> None:
         assert sock.recv(200) == b""
 
 
+@pytest.mark.slow
 def test_wrong_key_or_state_is_rejected_with_the_reason() -> None:
     with serving() as server:
         with pytest.raises(TransferError, match="'other' was not offered within"):
@@ -152,6 +154,7 @@ def test_invalid_manifest_reply_is_rejected(answer: bytes, reason: str) -> None:
         fetch_manifest(address, TOKEN, KEY, 2.0)
 
 
+@pytest.mark.slow
 def test_out_of_range_request_is_rejected() -> None:
     for piece, offset, length in ((99, 0, 1), (0, 0, 4), (0, 3, 1), (3, 2**64 - 1, 2), (1, 0, 2**32 - 1)):
         with serving() as server, connect(server.address) as sock:

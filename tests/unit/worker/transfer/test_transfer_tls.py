@@ -26,6 +26,7 @@ from tests.unit.worker.transfer.helpers import (
 pytestmark = pytest.mark.timeout(60)
 
 
+@pytest.mark.slow
 def test_tls_transfer_from_several_sources_is_complete(tmp_path: Path) -> None:
     files = Authority(tmp_path / "ca").issue("worker")
     with serving(tls=files.server()) as one, serving(tls=files.server()) as two:
@@ -34,6 +35,7 @@ def test_tls_transfer_from_several_sources_is_complete(tmp_path: Path) -> None:
     assert matches_source(state) and received.bytes == sum(SIZES)
 
 
+@pytest.mark.slow
 def test_client_without_a_trusted_certificate_is_rejected(tmp_path: Path) -> None:
     files, foreign = Authority(tmp_path / "ca").issue("worker"), Authority(tmp_path / "other").issue("worker")
     with serving(tls=files.server()) as server:
@@ -48,6 +50,7 @@ def test_client_without_a_trusted_certificate_is_rejected(tmp_path: Path) -> Non
         assert matches_source(copy([server.address], tls=files.client())[1])
 
 
+@pytest.mark.slow
 def test_tls_transfer_can_be_cancelled_while_waiting_for_an_offer(tmp_path: Path) -> None:
     files = Authority(tmp_path / "ca").issue("worker")
     with serving(tls=files.server(), key="another") as server:

@@ -224,12 +224,14 @@ def freeze_the_last_copy(*, saved: bool, **config: object) -> Job:
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("max_restarts", "lost"), [(3, True), (0, False)])
 def test_frozen_last_copy_is_given_up_if_the_job_can_roll_back(max_restarts: int, lost: bool) -> None:
     job = freeze_the_last_copy(saved=True, max_restarts=max_restarts)
     assert (place(job, 1) != "b") == lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("later", "timeout_s"), [("refused", 600.0), ("reached", 44.0)])
 def test_frozen_last_copy_is_kept_until_its_agent_dies_or_the_timeout(later: str, timeout_s: float) -> None:
     job = freeze_the_last_copy(saved=False, spare_timeout_s=timeout_s)
@@ -330,6 +332,7 @@ def test_controller_pause_loses_no_node() -> None:
     assert job.generation.number == 0 and not job.persisted("incident")
 
 
+@pytest.mark.slow
 def test_disconnected_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
     job.send(AgentDisconnected(node="b", reason="reset"))

@@ -35,6 +35,7 @@ def unprotected_starts(job):
     return [start for start in of(StartWorker, job.past) if start.bootstrap == "unprotected"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["transparent", "model-aware"])
 def test_all_ranks_end_up_unprotected_in_any_order_of_events(mode):
     """Each rank joins, fails before it joins, or fails afterwards. The controller may restart at any point."""

@@ -423,6 +423,7 @@ def test_mirrors_are_withdrawn_when_transparent_protection_ends_for_good(redunda
     assert not assigned(job)
 
 
+@pytest.mark.slow
 def test_silent_spare_node_is_kept_while_a_rebuild_needs_its_mirror() -> None:
     job = covered(dict.fromkeys("abcd", 1), "xy")
     rank, node = next(item for item in job.machine.state.mirrors.assigned().items() if item[1] in "cd")

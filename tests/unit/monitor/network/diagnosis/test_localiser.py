@@ -140,6 +140,7 @@ def test_loss_without_delays_is_not_judged():
     assert not Monitor().ever({UPLINK: Fault(busy=1, drops=0.9, delay_ns=1e6, queue_ns=0)}, 3, untimed)
 
 
+@pytest.mark.slow
 def test_weak_fault_is_found_over_blocks_and_clears():
     monitor = Monitor(background=1e-3, quiet=0)
     assert monitor.ever({UPLINK: Fault(loss=0.007)}, 3 * BLOCK_WINDOWS) == {(UPLINK, "loss")}

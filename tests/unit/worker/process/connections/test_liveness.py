@@ -101,6 +101,7 @@ def test_reconnect_closes_the_earlier_sockets(reconnect) -> None:
     assert not select.select(later, [], [], 0.1)[0]
 
 
+@pytest.mark.slow
 def test_garbage_is_never_collected_with_a_private_descriptor_table(reconnect) -> None:
     for _ in range(20):
         blind_collections, connections = reconnect()
