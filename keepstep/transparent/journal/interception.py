@@ -425,7 +425,7 @@ class Interceptor:
                 opened.fileno()
             ).st_ino:
                 self._diverted.append(_OpenFile(weakref.ref(opened), real))
-            if appends and (state := replay.state(path)) is not None:
+            if appends and (state := replay.past_state(path)) is not None:
                 opened.seek(state.size_bytes)  # for `tell`: writes go to the end in any case
 
     def _os_open(self, original: Any, /, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:

@@ -169,8 +169,12 @@ class FileReplay:
         raise kernel.error(errno.ELOOP, path)
 
     def state(self, path: str) -> FileState | None:
-        """Return the state of a file, or None if the real one is right."""
+        """Return the state of a file, or None if the real one is right. Call it when the script asks."""
         self._note_lookup(path)
+        return self.past_state(path)
+
+    def past_state(self, path: str) -> FileState | None:
+        """Like `state`, for Keepstep's own use."""
         fate = self._past.fate(path)
         if (copy := self._copy(path, fate)) is not None and (fate.state is None or not fate.affected):
             return FileState.of(copy)
@@ -250,6 +254,8 @@ class FileReplay:
         """Return whether an operation other than opening a file has happened already."""
         if effect in APPENDS:
             self._unwritten_markers.discard(path)
+            if path in self._markers:
+                self._take(Effect.WRITE, path, "")  # the lost rank's `open` created it, but this one found it
             return self._take(effect, path, target) is not None
         if (exposed := self._exposed) and (effect, path) == (exposed.effect, exposed.path):
             self._exposed = None

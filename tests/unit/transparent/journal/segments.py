@@ -348,6 +348,11 @@ def marker_that_is_stamped():
     return Path("done").write_text("yes")
 
 
+def marker_that_is_only_appended_to():
+    with open("steps", "a") as file:
+        file.write("7")
+
+
 def marker_that_is_only_written():
     Path("done").touch()
     Path("step").resolve().write_text("7")

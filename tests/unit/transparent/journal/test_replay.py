@@ -40,6 +40,7 @@ def runs_of(name, folder):
         *("tasks_in_another_order", "sql_transactions", "sql_without_transactions"),
         *("removed_temporary_file", "early_references", "paths_in_buffers", "sql_trace"),
         *("output_under_names_of_tools", "first_import", "lock_with_its_owner", "data_named_like_a_lock"),
+        "marker_that_is_only_appended_to",
         *("temporary_name_with_the_pid", "temporary_directory_that_outlasts_the_step"),
     ],
 )
