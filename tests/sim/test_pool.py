@@ -31,6 +31,7 @@ def takes_steps_as_signs_of_life(state, node, now_s):
     node.since_s = max(node.since_s, 0.0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("owner", "name", "mutant", "finding"),
     [

@@ -239,6 +239,7 @@ def outcomes(answer: Any) -> dict[str, dict[str, str]]:
     return {check["name"]: check for check in answer["checks"]}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_command_prints_json(tmp_path: Path) -> None:
     code, answer, stderr = doctor(tmp_path)
@@ -284,6 +285,7 @@ def test_only_final_builds_of_supported_releases_count_as_tested(monkeypatch, ve
     assert torch_compat.is_tested() is tested
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_missing_pytorch_internal_is_named(tmp_path: Path) -> None:
     code, answer, _ = doctor(tmp_path, without="a piece")

@@ -59,6 +59,7 @@ def test_report_counts_exactly_the_failures_and_lost_jobs() -> None:
         assert (found["jobs"]["lost"], found["provisional"]) == (lost, bool(recent)), seed
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_no_sequence_of_corrections_raises_a_rate_or_removes_or_moves_a_failure() -> None:
     for seed in SEEDS:

@@ -105,6 +105,7 @@ def test_restore_has_a_change_to_guarded_data_and_names_data_that_was_not_checke
     assert ast.literal_eval(report["outcome"]) == ({"skip": True}, 2000, ("unguarded",), "unguarded could")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_few_changed_records_are_restored_without_walking_the_others(tmp_path):
     script = """

@@ -26,6 +26,7 @@ def outcomes(folder, source):
     return ast.literal_eval(original["outcome"]), ast.literal_eval(restored["outcome"])
 
 
+@pytest.mark.extended
 def test_settings_are_restored(tmp_path):
     original, restored = outcomes(
         tmp_path,
@@ -69,6 +70,7 @@ def test_settings_are_restored(tmp_path):
     assert restored == original
 
 
+@pytest.mark.extended
 def test_each_function_continues_with_the_graph_that_the_lost_rank_used(tmp_path):
     original, restored = outcomes(
         tmp_path,

@@ -67,6 +67,7 @@ def test_pytorch_schedule_follows_its_new_settings(resume, name, changes):
     check(resume, f"ls.{name}({PYTORCH[name]})", changes, f"scheduler.step({metric})")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_transformers_schedules_follow_their_new_settings(resume):
     options = {

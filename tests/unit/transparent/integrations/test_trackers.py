@@ -76,6 +76,7 @@ def replace(folder, script):
     assert replacement.returncode == 0 and "warning" not in replacement.stderr, replacement.stderr
 
 
+@pytest.mark.extended
 def test_tensorboard_and_log_files_have_each_step_once(tmp_path):
     script = """
         import logging

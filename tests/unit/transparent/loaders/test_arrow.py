@@ -32,6 +32,7 @@ def reading_script(folder, text):
     return write_script(folder, SETUP + textwrap.dedent(text))
 
 
+@pytest.mark.extended
 def test_readers_continue_whatever_has_happened_since_they_were_opened(tmp_path):
     script = """
         source, groups, seen = open("stream", "rb"), [2, 0], []
@@ -50,6 +51,7 @@ def test_readers_continue_whatever_has_happened_since_they_were_opened(tmp_path)
     assert_restorable(reading_script(tmp_path, script), tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "reason"),
     [

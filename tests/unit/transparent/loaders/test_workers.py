@@ -74,6 +74,7 @@ def test_restore_does_not_read_from_the_start(kind, tmp_path, monkeypatch):
     )  # first, repeated and prefetched batches, and a buffer
 
 
+@pytest.mark.extended
 def test_spawned_workers_continue():
     with patched():
         spawned = loader_of(samples.Picklable, multiprocessing_context="forkserver")

@@ -126,6 +126,7 @@ def test_clock_that_cannot_be_redirected_gives_a_notice(run):
     """)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_compiler_builds_the_same_graphs(run):
     run("""
@@ -155,6 +156,7 @@ def test_compiler_builds_the_same_graphs(run):
     """)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_loader_workers_have_their_ranks_clocks(run):
     run("""

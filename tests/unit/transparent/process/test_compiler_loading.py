@@ -94,11 +94,13 @@ def test_inductor_is_loaded_only_with_the_settings_of_the_ranks(tmp_path: Path) 
     run(SCRIPT, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_spare_resolves_the_paths_of_modules_that_are_newer_than_an_earlier_lookup(tmp_path: Path) -> None:
     run(PRELUDE + MODULE_PATHS, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_spare_hashes_triton_only_if_a_rank_has(tmp_path: Path) -> None:
     run(PRELUDE + TRITON, tmp_path)

@@ -120,6 +120,7 @@ def test_changes_are_seen_and_dropped(site, code):
     assert os.listdir(site.base / "sockets") == ["tmp"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("site", ["auto-user", "redirect-user"], indirect=True)
 def test_native_writers_are_contained(site):
     site.write(FILES | {"out/model.pt": "old"})

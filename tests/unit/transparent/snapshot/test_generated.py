@@ -89,6 +89,7 @@ def test_random_scripts_are_equal_or_reported(scripts):
     assert sum(row["result"] == "equal" for row in results) >= scripts * 11 // 12, results
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_warm_up_finds_a_class_that_only_a_library_held_in_the_setup():
     """A class cannot be built, and at its first step the replacement reaches its own only through the library."""
@@ -101,6 +102,7 @@ def test_warm_up_finds_a_class_that_only_a_library_held_in_the_setup():
     assert [row["result"] for row in results] == ["equal"] * len(pieces), results
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_shared_state_is_restored():
     pieces = [piece for group in RESTORED.values() for piece in group]

@@ -230,6 +230,7 @@ def test_random_changes_survive_a_chain_of_restores(seed):
             run.heap, run.variables, run.log = heap, restored, restored["log"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_script_with_histories_continues_from_every_snapshot(tmp_path):
     assert_restorable(SCRIPTS / "histories.py", tmp_path)

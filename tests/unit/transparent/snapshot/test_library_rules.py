@@ -73,6 +73,7 @@ def test_sentencepiece_model_is_kept(tmp_path):
     assert_restorable(write_script(tmp_path, script), tmp_path)
 
 
+@pytest.mark.extended
 def test_arrays_with_arbitrary_strides_and_addresses_are_restored(tmp_path):
     script = """
         import pickle, numpy as np, torch

@@ -7,6 +7,7 @@ from tests.unit.transparent.snapshot.running import assert_restorable, write_scr
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_profilers_continue_from_each_step(tmp_path):
     script = """
         import torch, torch._inductor.config
@@ -37,6 +38,7 @@ def test_profilers_continue_from_each_step(tmp_path):
     assert_restorable(write_script(tmp_path, script), tmp_path)
 
 
+@pytest.mark.extended
 def test_profiler_that_records_the_first_step_is_stopped(tmp_path):
     script = """
         import torch

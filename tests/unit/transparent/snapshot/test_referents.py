@@ -25,6 +25,7 @@ def test_state_behind_native_fields_and_descriptors_is_restored(tmp_path, python
     assert_restorable(SCRIPTS / "hidden.py", tmp_path, python)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_hooks_on_tensors_and_autograd_nodes_are_restored(tmp_path):
     assert_restorable(SCRIPTS / "hooks.py", tmp_path)
@@ -109,6 +110,7 @@ def test_a_graph_that_is_too_large_to_follow_is_an_omission(monkeypatch):
     assert omission.startswith("<extra>['total']: its autograd graph has more than")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_large_set_keeps_its_order():
     items = set(range(0, 8 * 700_000, 8))

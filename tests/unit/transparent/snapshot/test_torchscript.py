@@ -7,6 +7,7 @@ from tests.unit.transparent.snapshot.running import assert_restorable, record, r
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_scripted_and_traced_functions_are_restored(tmp_path):
     source = """
         import torch
@@ -29,6 +30,7 @@ def test_scripted_and_traced_functions_are_restored(tmp_path):
     assert_restorable(write_script(tmp_path, source), tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "code", ["lambda x: x * scale", "lambda x: x + offset", "Scaled()"], ids=["number", "tensor", "module"]
 )

@@ -43,6 +43,7 @@ def native_result():
     return np.from_dlpack(np.zeros(4))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_all_kinds_of_views_are_restored_with_their_sharing(tmp_path):
     assert_restorable(SCRIPTS / "views.py", tmp_path)
@@ -144,6 +145,7 @@ def test_an_older_snapshot_keeps_the_read_only_memoryview_of_the_setup():
     assert heap.obstacles(older) == []
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_views_that_move_or_whose_owner_is_out_of_reach_are_restored(tmp_path):
     script = """
@@ -169,6 +171,7 @@ def test_views_that_move_or_whose_owner_is_out_of_reach_are_restored(tmp_path):
     assert_restorable(write_script(tmp_path, script), tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_views_stay_shared_with_pools_that_are_written_only_after_the_restore(tmp_path):
     script = """

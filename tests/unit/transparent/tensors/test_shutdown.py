@@ -36,6 +36,7 @@ os.late.reverse()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_objects_that_outlive_the_modules_end_quietly():
     root = Path(__file__).parents[4]
