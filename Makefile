@@ -313,7 +313,6 @@ test-torch:
 check: venv
 	$(RUN)/ruff check .
 	$(RUN)/ruff format --check .
-	$(RUN)/mypy --strict --follow-imports=silent keepstep/core keepstep/wire
 	$(RUN)/mypy
 	$(RUN)/lint-imports --no-cache
 	$(RUN)/python docs/generate.py --check

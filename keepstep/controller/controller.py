@@ -45,6 +45,7 @@ from keepstep.core.causes import EndCause
 from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
+from keepstep.core.message import WorkerEvent
 from keepstep.core.policy.rules import Policy
 from keepstep.ledger import signing
 from keepstep.ledger.exclusions import ExclusionRecord
@@ -117,7 +118,7 @@ MAX_WAITING_EVENTS = 10_000
 YIELD_AFTER = 32  # consecutive events
 DIAGNOSTICS_TIMEOUT_S = 4.0
 
-_WorkerReport = evt.WorkerEvent | evt.WorkerExited
+_WorkerReport = WorkerEvent | evt.WorkerExited
 SUPERSEDED = 75  # EX_TEMPFAIL in sysexits.h
 
 
