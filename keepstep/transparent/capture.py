@@ -182,7 +182,7 @@ class ScriptState:
             inputs=point.inputs,
             resources=external_resources.capture(),
             optimizer_traits=self.tensors.capture.optimizer_traits(),
-            running_saves=next(iter(self.collectives.saves.capture()), {}),
+            running_saves=self.collectives.saves.capture(),
         )
         wait = None if device_wait is None else device_wait.finish_within_capture
         try:

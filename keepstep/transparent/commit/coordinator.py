@@ -10,7 +10,7 @@
     7. Begin a segment     Record the effects of the next step           The script sees the error
 
 `before_update` runs phases 1 to 4 and begins the update, and `after_update` runs the rest. A rank whose protection
-has ended for good skips phases 2 to 4. `RankCondition` in `core/worker/commit.py` says how it gets there.
+has ended permanently skips phases 2 to 4. `RankCondition` in `core/worker/commit.py` says how it gets there.
 
 Threads: each phase runs on the training thread, inside `optimizer.step()`. The recovery thread may run a whole
 recovery during phases 1 to 3, and the training thread then waits for it. From the barrier until the step is
@@ -373,7 +373,7 @@ class CommitCoordinator:
         self._detach(if_misaligned=ENDED_EARLY)
 
     def release(self) -> None:
-        """Remove the hooks and free the copies, once protection has ended for good. Call outside an update."""
+        """Remove the hooks and free the copies, once protection has ended permanently. Call outside an update."""
         if self._is_released:
             return
         self._is_released = True

@@ -223,7 +223,7 @@ class SegmentJournal:
         full: They did more.
         stalled: A replacement has been lost too, without having added an operation.
         timestamps: The formatted times in their paths, for `Timestamps.inherited`.
-        markers: The files of theirs that a replacement has seen from the start.
+        markers: The marker files that they have written, which no replay hides. See `_markers` in replay.py.
     """
 
     operations: list[FileOperation] = field(default_factory=list)

@@ -174,7 +174,7 @@ class FileReplay:
         return self.past_state(path)
 
     def past_state(self, path: str) -> FileState | None:
-        """Like `state`, for Keepstep's own use."""
+        """Like `state`, but report no marker. Call it when Keepstep itself needs the state."""
         fate = self._past.fate(path)
         if (copy := self._copy(path, fate)) is not None and (fate.state is None or not fate.affected):
             return FileState.of(copy)

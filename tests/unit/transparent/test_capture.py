@@ -39,7 +39,7 @@ def parts(monkeypatch):
     parts.heap.capture.return_value.problems = ()
     parts.tensors.capture.optimizer_traits.return_value = [TRAITS]
     parts.tensors.capture.after_capture.return_value = ((), ())
-    parts.collectives.saves.capture.return_value = (SAVES,)
+    parts.collectives.saves.capture.return_value = SAVES
     return parts
 
 

@@ -234,10 +234,9 @@ class AsyncSaves:
         """Return why a snapshot would lose a save."""
         return tuple(self._unrepeatable.values())[:1]
 
-    def capture(self) -> tuple[dict[str, Any], ...]:
-        """Return what the heap must capture for `restore`: one dict, or nothing before the first save."""
-        state = {key: (queue.released, tuple(queue.saves)) for key, queue in self._queues.items()}
-        return (state,) if state else ()
+    def capture(self) -> dict[str, Any]:
+        """Return what the heap must capture for `restore`. It is empty before the first save."""
+        return {key: (queue.released, tuple(queue.saves)) for key, queue in self._queues.items()}
 
     def restore(self, state: dict[str, Any], *, final: bool) -> None:
         """Take on a restored result of `capture`. At a waypoint, which is not `final`, saves end without effect."""
