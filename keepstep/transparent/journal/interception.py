@@ -20,13 +20,12 @@ import subprocess
 import sys
 import threading
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.patching.patches import Patches
+from keepstep.transparent.journal import callers
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -571,17 +570,7 @@ def covers(path: str) -> bool:
         found = paths.status(path)
         if found is None or not stat.S_ISREG(found.st_mode) or found.st_size <= _MAX_LOCK_BYTES:
             return False
-    return not ("/wandb/" in f"{path}/" and _is_called_by_wandb())
-
-
-def _is_called_by_wandb() -> bool:
-    """Whether that library, or an integration of it, is at work below the script's innermost function."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if origin_of(frame.f_code.co_filename) is CodeOrigin.SCRIPT:
-            return False
-        if "wandb" in str(frame.f_globals.get("__name__")).split("."):
-            return True
-    return False
+    return not ("/wandb/" in f"{path}/" and callers.is_inside_library("wandb"))
 
 
 def _is_output(descriptor: int) -> bool:

@@ -103,6 +103,11 @@ class FileOperation:
         """The path whose file this operation replaces, removes or changes."""
         return self.target if self.effect is Effect.RENAME else self.path
 
+    @property
+    def creates_file(self) -> bool:
+        """Whether nothing was at `victim` before."""
+        return self.before.get(self.victim) is None
+
     def __str__(self) -> str:
         return f"{self.effect} {self.path}" + (f" to {self.target}" if self.effect is Effect.RENAME else "")
 
@@ -223,7 +228,7 @@ class SegmentJournal:
         full: They did more.
         stalled: A replacement has been lost too, without having added an operation.
         timestamps: The formatted times in their paths, for `Timestamps.inherited`.
-        markers: The marker files that they have written, which no replay hides. See `_markers` in replay.py.
+        markers: The marker files that they have written, which no replay hides. See markers.py.
     """
 
     operations: list[FileOperation] = field(default_factory=list)

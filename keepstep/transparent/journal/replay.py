@@ -15,14 +15,13 @@ import os
 import re
 import shutil
 import stat
-import sys
 import tempfile
-import traceback
 from collections.abc import Callable
 
 from keepstep.inputs.cache_paths import is_cache
 from keepstep.inputs.mounts import MAX_LINKS
-from keepstep.transparent.journal import storage
+from keepstep.transparent.journal import callers, storage
+from keepstep.transparent.journal.markers import MarkerFiles, may_be_signal
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
@@ -36,22 +35,12 @@ from keepstep.transparent.journal.operations import (
     SegmentJournal,
 )
 from keepstep.transparent.journal.past import Fate, PastFiles, lineage
-from keepstep.transparent.sandbox import checkpoints, kernel, paths
+from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.history import host_identity
 from keepstep.transparent.sandbox.originals import files, posix
 
-MAX_MARKER_BYTES = 256
 _PAGE_BYTES = 4096
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
-_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
-# These look at a file that the script is about to write, but do the same whether or not it exists.
-_INDIFFERENT_FUNCTIONS = {
-    "shutil.copy",
-    "shutil.copy2",
-    "shutil.copyfile",
-    "posixpath.realpath",
-    "pathlib.resolve",
-}
 
 FULL = f"the lost rank made more than {LIMITS_TEXT}, since its last step, and the later ones happen twice"
 
@@ -62,7 +51,7 @@ class FileReplay:
     Args:
         journal: Is reduced to the operations that have had an effect on the files that this process sees.
         report: Gets each reason why the result may differ from that of an undisturbed run.
-        on_marker: Gets the path of each marker because of which the script may have skipped code. See `_markers`.
+        on_marker: Gets the path of each marker because of which the script may have skipped code.
     """
 
     def __init__(
@@ -70,7 +59,6 @@ class FileReplay:
     ) -> None:
         self.timestamps = journal.timestamps
         self._report = report
-        self._on_marker = on_marker
         if journal.full:
             report(FULL)
         operations = journal.operations = self._settle(journal)
@@ -79,19 +67,23 @@ class FileReplay:
             key = (operation.effect, operation.path, operation.target)
             self._unrepeated.setdefault(key, collections.deque()).append(operation)
         done = [operation for operation in operations if not operation.error]
-        self._markers = _markers(done)
+        self._markers = MarkerFiles(done, journal.markers, on_marker)
         # The same step may have killed two workers, because the second did not see what the first had done.
-        self._exposed = done[-1] if done and journal.stalled and _may_be_signal(done[-1]) else None
-        pending = [one for one in done if one.path not in self._markers and one is not self._exposed]
+        self._exposed = done[-1] if done and journal.stalled and may_be_signal(done[-1]) else None
+        pending = [
+            one for one in done if one.path not in self._markers.unrepeated and one is not self._exposed
+        ]
         self._past = PastFiles(pending)
-        journal.markers |= {path for path in self._markers if not paths.is_directory(path)}
-        self._unwritten_markers = set(journal.markers)  # until this process writes them too
+        journal.markers |= self._markers.unwritten
         # A later replacement must see the markers as well, so their operations leave the journal.
         exposed = self._exposed
-        seen = {*self._markers, *([exposed.path] if exposed and exposed.effect is Effect.MKDIR else [])}
+        seen = {
+            *self._markers.unrepeated,
+            *([exposed.path] if exposed and exposed.effect is Effect.MKDIR else []),
+        }
         journal.operations = [one for one in operations if one.path not in seen or one.effect in APPENDS]
-        self._created = {operation.victim for operation in done if _creates(operation)}
-        self._created |= journal.markers - self._markers  # those of earlier workers
+        self._created = {operation.victim for operation in done if operation.creates_file}
+        self._created |= journal.markers - self._markers.unrepeated  # those of earlier workers
         self._vacated = {
             operation.path
             for operation in done
@@ -116,7 +108,7 @@ class FileReplay:
         done = [operation for operation in operations if not operation.error]
         past = PastFiles(done)
         fates = {operation: past.fate(operation.victim, after=operation) for operation in done}
-        left = [fate.path for one, fate in fates.items() if _creates(one) and fate.destroyer is None]
+        left = [fate.path for one, fate in fates.items() if one.creates_file and fate.destroyer is None]
         lost: set[FileOperation] = set()
         if journal.host != host_identity() and _are_elsewhere(left, done):
             # What the rank has done to other files on shared storage still counts.
@@ -153,7 +145,7 @@ class FileReplay:
     @property
     def shows_past(self) -> bool:
         """Whether any file may look different from the real one, or must be reported if the script finds it."""
-        return bool(self._past or self._copies or self._unwritten_markers)
+        return bool(self._past or self._copies or self._markers.unwritten)
 
     def has_worked_in(self, folder: str) -> bool:
         """Return whether the lost rank has changed a directory or one of its entries."""
@@ -170,7 +162,7 @@ class FileReplay:
 
     def state(self, path: str) -> FileState | None:
         """Return the state of a file, or None if the real one is right. Call it when the script asks."""
-        self._note_lookup(path)
+        self._markers.note_lookup(path)
         return self.past_state(path)
 
     def past_state(self, path: str) -> FileState | None:
@@ -183,12 +175,6 @@ class FileReplay:
                 self._report_large_tree(fate.destroyer)
             raise kernel.error(errno.ENOENT, path)
         return None if fate.state == FileState.of(path) else fate.state
-
-    def _note_lookup(self, path: str) -> None:
-        """Report a marker that the script finds at a point where the lost rank had not written it yet."""
-        if path in self._unwritten_markers and not _is_called_by(_INDIFFERENT_FUNCTIONS):
-            self._unwritten_markers.remove(path)
-            self._on_marker(path)
 
     def names(self, folder: str) -> list[str] | None:
         """List a directory, or return None if the real listing is right."""
@@ -230,8 +216,7 @@ class FileReplay:
 
     def for_metadata(self, path: str) -> str | None:
         """Return where to change a file's mode, owner or times, or None to skip the change."""
-        if path in self._unwritten_markers and _is_called_by({"pathlib.touch"}):
-            self._unwritten_markers.remove(path)  # `touch` does not open a file that exists
+        self._markers.note_metadata_change(path)
         state, fate = self.state(path), self._past.fate(path)
         return path if state is None and not fate.affected else None
 
@@ -253,14 +238,14 @@ class FileReplay:
     def repeat(self, effect: Effect, path: str, target: str = "") -> bool:
         """Return whether an operation other than opening a file has happened already."""
         if effect in APPENDS:
-            self._unwritten_markers.discard(path)
-            if path in self._markers:
+            self._markers.note_write(path)
+            if path in self._markers.unrepeated:
                 self._take(Effect.WRITE, path, "")  # the lost rank's `open` created it, but this one found it
             return self._take(effect, path, target) is not None
         if (exposed := self._exposed) and (effect, path) == (exposed.effect, exposed.path):
             self._exposed = None
             if self._take(effect, path, target) is not None:
-                if effect is not Effect.MKDIR or not _script_expects_existing_file():
+                if effect is not Effect.MKDIR or not callers.expects_existing_file():
                     return True
                 self._report(
                     f"the replacement finds {path}, which the lost rank has made since its last step"
@@ -268,7 +253,7 @@ class FileReplay:
         fate = self._past.fate(path)
         is_own = not self._own.keys().isdisjoint(lineage(path)) or (None, path) in self._copies
         exists = fate.state is not None or (None, path) in self._copies
-        if effect is Effect.MKDIR and path in self._markers and self._take(effect, path, target):
+        if effect is Effect.MKDIR and path in self._markers.unrepeated and self._take(effect, path, target):
             return True
         if effect in CREATIONS and exists:
             raise kernel.error(errno.EEXIST, path)
@@ -289,10 +274,10 @@ class FileReplay:
         """Handle an operation that the lost rank did not make. Returns False if it can really happen."""
         path, effect = operation.path, operation.effect
         if effect in CREATIONS and not fate.affected:
-            self._own[path] = _is_called_by_tempfile()
+            self._own[path] = callers.is_called_by("tempfile")
             return False
         overtaken = fate.affected or (effect is Effect.RENAME and self._past.fate(operation.target).affected)
-        if overtaken or (path in self._markers and not is_own):
+        if overtaken or (path in self._markers.unrepeated and not is_own):
             self._report(f"the replacement does `{operation}`, unlike the lost rank")
         is_moved = effect is Effect.RENAME and fate.affected and fate.destroyer is None
         # The lost rank chose another name, such as one with the time. The script will use the new one.
@@ -304,16 +289,16 @@ class FileReplay:
         """Return the location and flags with which to open a file, or None if the lost rank did not get here."""
         fate = self._past.fate(path)
         if fate.state is not None and flags & os.O_CREAT and flags & os.O_EXCL:
-            self._note_lookup(path)
+            self._markers.note_lookup(path)
             raise kernel.error(errno.EEXIST, path)
         if flags & os.O_TRUNC or fate.state is None or not fate.state.size_bytes:
-            self._unwritten_markers.discard(path)  # the open file shows nothing of the lost rank's
+            self._markers.note_write(path)  # the open file shows nothing of the lost rank's
         operation = None
         if (effect := opening_effect(flags, exists=fate.state is not None)) is not None:
             operation = self._take(effect, path, "")
         if operation is None and not fate.affected and not self._is_gone(os.path.dirname(path)):
             if fate.state is None:
-                self._own[path] = _is_called_by_tempfile()
+                self._own[path] = callers.is_called_by("tempfile")
             return None
         fate, flags = self._past.fate(path), flags & ~os.O_EXCL
         is_there = fate.destroyer is None and paths.status(fate.path) is not None
@@ -345,7 +330,7 @@ class FileReplay:
         if not (waiting := self._unrepeated.get((effect, path, target))):
             return None
         self._past.advance(operation := waiting.popleft())
-        self._markers.discard(path)
+        self._markers.note_repetition(operation)
         if operation.error:
             raise kernel.error(operation.error, path)
         return operation
@@ -369,16 +354,13 @@ class FileReplay:
         if missed := [operation for operation in unrepeated if self._matters(operation)]:
             more = f" and {len(missed) - 1} more file operations" if len(missed) > 1 else ""
             self._report(f"the lost rank did `{missed[0]}`{more} since its last step, unlike the replacement")
-        # The script may also have found a marker in a listing, or through native code.
-        for path in sorted(self._unwritten_markers):
-            if not any(map(self._was_temporary, lineage(path))):
-                self._on_marker(path)
+        self._markers.report_unwritten(self._was_temporary)
         if self._scratch:
             shutil.rmtree(self._scratch, ignore_errors=True)
 
     def _matters(self, operation: FileOperation) -> bool:
         """Whether the files would differ without an operation. Temporary files and log records do not count."""
-        if operation.error or operation.effect is Effect.LOG or operation.path in self._markers:
+        if operation.error or operation.effect is Effect.LOG or operation.path in self._markers.unrepeated:
             return False
         is_new = not self._created.isdisjoint(lineage(operation.path))
         if is_new and any(map(self._was_temporary, lineage(operation.victim))):
@@ -404,19 +386,6 @@ class FileReplay:
         return bool(counterparts) and all(self._own[own] or paths.status(own) is None for own in counterparts)
 
 
-def _is_called_by(functions: set[str]) -> bool:
-    """Whether the stack has any of `functions`, each given as its top-level package and its name."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if f"{package}.{frame.f_code.co_name}" in functions:
-            return True
-    return False
-
-
-def _is_called_by_tempfile() -> bool:
-    return any(frame.f_globals is vars(tempfile) for frame, _ in traceback.walk_stack(sys._getframe()))
-
-
 def is_temporary(path: str) -> bool:
     """Whether a canonical path has the name of a temporary file, or is in the system's directory for those."""
     folder, name = os.path.split(path)
@@ -430,10 +399,6 @@ def opening_effect(flags: int, *, exists: bool) -> Effect | None:
     if flags & os.O_TRUNC or not exists:
         return Effect.WRITE
     return None if flags & os.O_APPEND else Effect.UPDATE
-
-
-def _creates(operation: FileOperation) -> bool:
-    return operation.before.get(operation.victim) is None
 
 
 def _are_elsewhere(left: list[str], operations: list[FileOperation]) -> bool:
@@ -506,56 +471,3 @@ def _is_torn(append: FileOperation, now: FileState | None) -> bool:
     if before is None or now is None or append.tail is None:
         return False
     return before.size_bytes < now.size_bytes < append.tail.end and not now.size_bytes % _PAGE_BYTES
-
-
-def _may_be_signal(operation: FileOperation) -> bool:
-    """Whether an operation makes an empty directory, or removes or renames a short file that is no checkpoint."""
-    if operation.effect is Effect.MKDIR:
-        with contextlib.suppress(OSError):
-            return not posix.listdir(operation.path)
-    before = operation.before[operation.path]
-    if (
-        operation.effect not in (Effect.REMOVE, Effect.RENAME)
-        or before is None
-        or not stat.S_ISREG(before.mode)
-    ):
-        return False
-    return before.size_bytes <= MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
-
-
-def _script_expects_existing_file() -> bool:
-    """Guess whether the script handles a failure of `mkdir`, from the exceptions that its function names."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package != "keepstep" and package not in sys.stdlib_module_names:
-            return not {"FileExistsError", "OSError"}.isdisjoint(frame.f_code.co_names)
-    return False
-
-
-def _markers(operations: list[FileOperation]) -> set[str]:
-    """Return the files with which a script tells its successor that something was done or attempted.
-
-    If they were hidden, a replacement would attempt again whatever killed the lost rank. A marker is a new empty
-    file, or a short one that was written last. Checkpoints and tables are none.
-
-    The code that a replacement skips because of a marker may also have changed the training state.
-    """
-    changes = [operation for operation in operations if operation.effect is not Effect.LOG]
-    moved = {path for one in changes if one.effect in NEED_PATH for path in (one.path, one.victim)}
-    found = set()
-    for operation in changes:
-        path, is_last = operation.path, operation.path == changes[-1].path
-        is_new = operation.effect is Effect.WRITE and _creates(operation)
-        if not (is_new or operation.effect is Effect.APPEND) or not moved.isdisjoint(lineage(path)):
-            continue
-        state = FileState.of(path)
-        if state is None or state.size_bytes > (MAX_MARKER_BYTES if is_last else 0):
-            continue
-        with contextlib.suppress(OSError):
-            is_note = path.endswith(".json") and checkpoints.is_complete(path)
-            if is_note or not (path.endswith(_TABLE_SUFFIXES) or checkpoints.is_checkpoint(path)):
-                found.add(path)
-    # A new directory that holds only markers is one too.
-    folders = {os.path.dirname(path) for path in found}
-    folders -= {os.path.dirname(one.path) for one in changes if one.path not in found}
-    return found | folders & {one.path for one in changes if one.effect is Effect.MKDIR}
