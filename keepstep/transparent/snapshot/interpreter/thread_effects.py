@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import _random
 import contextlib
-import dis
 import functools
 import inspect
 import io
@@ -22,33 +21,33 @@ from collections.abc import Collection, Iterable
 from types import BuiltinMethodType, CodeType, CoroutineType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from keepstep.transparent.snapshot.interpreter.code_actions import (
+    ASSIGN,
+    CELLS,
+    GENERATORS,
+    GLOBALS,
+    IN_PLACE,
+    ITERATE,
+    SET_ITEM,
+    TORCH_DRAWS,
+    actions_in,
+)
 from keepstep.transparent.snapshot.layout import layout_of, read_slot
 from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of, per_class, type_name
 
 MAX_OBJECTS = 2000
 _MAX_ITEMS = 16  # of a container. The others are taken to be like these.
 _SCALARS = (int, float, bool, str, bytes, type(None))
-# An action is the name of an attribute that is read, such a name after `_ASSIGN`, or one of these.
-_ASSIGN = "="
-_SET_ITEM = "[]="
-_IN_PLACE = "+="
-_ITERATE = "<iterate>"
-# The receivers of actions that have no name of their own.
-_UNKNOWN = "<unknown>"
-_GLOBALS = "<globals>"
-_CELLS = "<cells>"
-_ITEM = "<item>"
-_GENERATORS = "<generators>"  # its actions are the names of what torch's draws get as `generator`
-_LOCAL = "<local>"  # precedes the name of a local variable
+_ITEM = "<item>"  # stands for the name of an item or an argument
 
 _FILLS = frozenset({"put", "put_nowait", "append", "appendleft", "extend", "extendleft", "insert"})
 _DRAINS = frozenset({"get", "get_nowait", "pop", "popleft"})
 _CHANGES: dict[type, frozenset[str]] = {
     queue.Queue: frozenset({"put", "put_nowait"}),
     threading.Event: frozenset({"set"}),
-    dict: frozenset({_SET_ITEM, _IN_PLACE, "update", "setdefault", "pop", "popitem", "clear"}),
-    set: frozenset({_IN_PLACE, "add", "update", "discard", "remove", "clear"}),
-    **dict.fromkeys((list, deque, bytearray), _FILLS | {_SET_ITEM, _IN_PLACE, "sort", "reverse"}),
+    dict: frozenset({SET_ITEM, IN_PLACE, "update", "setdefault", "pop", "popitem", "clear"}),
+    set: frozenset({IN_PLACE, "add", "update", "discard", "remove", "clear"}),
+    **dict.fromkeys((list, deque, bytearray), _FILLS | {SET_ITEM, IN_PLACE, "sort", "reverse"}),
 }
 _NUMERIC_TYPES = {
     "torch.Tensor",
@@ -57,8 +56,7 @@ _NUMERIC_TYPES = {
     "torch.optim.optimizer.Optimizer",
     "torch.optim.lr_scheduler.LRScheduler",
 }
-_NUMERIC_CHANGES = {_SET_ITEM, _IN_PLACE, f"{_ASSIGN}data", "fill", "load_state_dict", "step"}
-_TORCH_DRAWS = ("rand", "bernoulli", "multinomial", "normal", "default_generator")
+_NUMERIC_CHANGES = {SET_ITEM, IN_PLACE, f"{ASSIGN}data", "fill", "load_state_dict", "step"}
 _GENERATOR_TYPES = {
     type_name(_random.Random),
     "numpy.random.mtrand.RandomState",
@@ -69,7 +67,6 @@ _GENERATOR_TYPES = {
 _UNREAD_PACKAGES = sys.stdlib_module_names | {"keepstep", "numpy", "torch", "sentry_sdk"}
 _UNREAD_PACKAGES |= {"billiard", "multiprocess"}  # derived from `multiprocessing`
 _MODULES_WITH_GENERATORS = ("random", "numpy", "numpy.random")
-_NEW_CONTAINERS = ("BUILD_LIST", "BUILD_MAP", "BUILD_CONST_KEY_MAP", "BUILD_SET", "DICT_UPDATE")
 
 
 def package_of(namespace: dict[str, Any]) -> str:
@@ -94,117 +91,6 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     if type(view) is dict and not is_traced and {"locals", "vars", "exec"}.isdisjoint(frame.f_code.co_names):
         view.clear()
     return variables
-
-
-def _lines_that_keep_errors(instructions: list[dis.Instruction]) -> set[int | None]:
-    """Return the lines of handlers that use their exception. Handing an error to the script is no change of state."""
-    lines = set()
-    caught = None
-    for test, op in zip(instructions, instructions[2:], strict=False):
-        names = op.argval if type(op.argval) is tuple else (op.argval,)
-        if test.opname == "CHECK_EXC_MATCH" and op.opname == "STORE_FAST":
-            caught = op.argval
-        elif op.opname == "DELETE_FAST":
-            caught = None
-        elif op.opname.startswith("LOAD_FAST") and caught in names and op.positions:
-            lines.add(op.positions.lineno)
-    return lines
-
-
-def _start_of(op: dis.Instruction) -> object:
-    """Return where the instruction's expression starts in the source."""
-    at = op.positions
-    return (at.lineno, at.col_offset) if at and at.col_offset is not None else op.offset
-
-
-def _passed_generators(code: CodeType, instructions: list[dis.Instruction]) -> set[str]:
-    """Return the last name of each draw's argument `generator`, or `_UNKNOWN` for a draw without such a name."""
-    draws: dict[tuple[object, str], set[str]] = {}  # by the call's start and function
-    last_names: dict[object, str] = {}
-    stack: dict[int, str] = {}  # the last names of the values on the stack, by depth
-    depth = 0
-    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    variables = defaultdict(set, {_LOCAL + name: {_UNKNOWN} for name in parameters})
-    for op in instructions:
-        start = _start_of(op)
-        # The values may come from another branch, or be the items of a sequence.
-        if op.is_jump_target or op.opname.startswith(("UNPACK", "SWAP")):
-            stack.clear()
-        if "FAST" in op.opname:
-            # Since Python 3.13 an instruction may load or store two variables.
-            names = op.argval if type(op.argval) is tuple else (op.argval,)
-            for verb, name in zip(op.opname.split("FAST"), names, strict=False):
-                if "STORE" in verb:
-                    variables[_LOCAL + name].add(stack.pop(depth, _UNKNOWN))
-                    depth -= 1
-                elif "LOAD" in verb:
-                    depth += 1
-                    stack[depth] = _LOCAL + name
-            last_names[start] = _LOCAL + names[0]
-            continue
-        keywords = code.co_consts[op.arg or 0] if op.opcode in dis.hasconst else None
-        call = (start, last_names.get(start, _UNKNOWN))
-        if type(keywords) is tuple and "generator" in keywords and call in draws:
-            draws[call].add(stack.get(depth - keywords[::-1].index("generator"), _UNKNOWN))
-        elif op.opname in ("LOAD_GLOBAL", "LOAD_DEREF"):
-            last_names[start] = op.argval
-        # A generator's `manual_seed` returns that generator.
-        elif op.opname in ("LOAD_ATTR", "LOAD_METHOD") and op.argval != "manual_seed":
-            last_names[start] = op.argval
-            if op.argval.startswith(_TORCH_DRAWS):
-                draws.setdefault((start, op.argval), set())
-        depth += dis.stack_effect(op.opcode, op.arg, jump=False)
-        stack[depth] = last_names.get(start, _UNKNOWN)
-    passed = {name for found in draws.values() for name in found or {_UNKNOWN}}
-    return {value for name in passed for value in variables.get(name, {name})}
-
-
-@functools.lru_cache(maxsize=1024)
-def _actions_in(code: CodeType) -> dict[str, set[str]]:
-    """Return what `code` does, by the last name of each receiver: `self.queues[0].put` is a "put" on "queues"."""
-    actions: dict[str, set[str]] = defaultdict(set)
-    last_names: dict[object, str] = {}  # by where an expression starts in the source
-    private = set()  # variables whose containers the code makes itself
-    instructions = [op for op in dis.get_instructions(code) if op.opname not in ("EXTENDED_ARG", "NOT_TAKEN")]
-    error_lines = _lines_that_keep_errors(instructions)
-    for previous, op in itertools.pairwise(instructions):
-        at = op.positions
-        if at and at.lineno in error_lines:
-            continue
-        start = _start_of(op)
-        receiver = last_names.get(start, _UNKNOWN)
-        # Since Python 3.13 an instruction may have two variables. Its position is that of the first.
-        name = op.argval[0] if "FAST" in op.opname and type(op.argval) is tuple else op.argval
-        if "ATTR" in op.opname and "_LOAD_FAST" in previous.opname:
-            receiver = previous.argval[1]
-        if op.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            actions[receiver].add(name)
-            last_names[start] = name
-        elif op.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
-            last_names[start] = name
-        elif op.opname == "LOAD_GLOBAL":
-            actions[_GLOBALS].add(_ITERATE if name == "next" else name)
-            last_names[start] = name
-        elif op.opname == "GET_ITER":
-            actions[_GLOBALS].add(_ITERATE)
-        elif op.opname == "STORE_ATTR":
-            # In `self.count += 1`, the last name is already the attribute's.
-            actions[_UNKNOWN if receiver == name else receiver].add(_ASSIGN + name)
-        elif op.opname in ("STORE_GLOBAL", "STORE_DEREF"):
-            actions[_GLOBALS if op.opname == "STORE_GLOBAL" else _CELLS].add(_ASSIGN + name)
-        elif op.opname in ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"):
-            actions[receiver].add(_SET_ITEM)
-        elif op.opname == "BINARY_OP" and op.argrepr.endswith("="):
-            actions[receiver].add(_IN_PLACE)
-        elif op.opname.startswith("STORE_FAST") and previous.opname in _NEW_CONTAINERS:
-            private.add(name)
-    if draws := {action for action in actions.get("torch", ()) if action.startswith(_TORCH_DRAWS)}:
-        actions["torch"] -= draws
-        actions[_GENERATORS] = _passed_generators(code, instructions)
-    for inner in code.co_consts:
-        for receiver, found in _actions_in(inner).items() if type(inner) is CodeType else ():
-            actions[receiver] |= found
-    return {receiver: found for receiver, found in actions.items() if receiver not in private}
 
 
 @per_class
@@ -249,7 +135,7 @@ class ThreadEffects:
     ) -> None:
         self.objects: dict[int, Any] = {}
         self._names: dict[int, set[str]] = defaultdict(set)  # by which the code knows each object
-        self._resolved = {_GLOBALS, _CELLS, _GENERATORS}
+        self._resolved = {GLOBALS, CELLS, GENERATORS}
         self._names_of_none: set[str] = set()
         self._actions: dict[str, set[str]] = defaultdict(set)
         self._unattributed: set[str] = set()  # actions on unresolved names, which may stand for any object
@@ -287,11 +173,11 @@ class ThreadEffects:
             return True
         if _base_names(cls) & _NUMERIC_TYPES and any(map(_changes_elements, actions)):
             return True
-        if "setattr" in self._actions[_GLOBALS] and _attributes_of(obj) and cls is not FunctionType:
+        if "setattr" in self._actions[GLOBALS] and _attributes_of(obj) and cls is not FunctionType:
             return True
-        if any(action.startswith(_ASSIGN) for action in self._actions_on(obj, without="self")):
+        if any(action.startswith(ASSIGN) for action in self._actions_on(obj, without="self")):
             return True
-        assigned = {action.removeprefix(_ASSIGN) for action in actions if action.startswith(_ASSIGN)}
+        assigned = {action.removeprefix(ASSIGN) for action in actions if action.startswith(ASSIGN)}
         return not assigned.isdisjoint(_attributes_of(obj))
 
     def advances(self, obj: object) -> bool:
@@ -302,7 +188,7 @@ class ThreadEffects:
 
     def iterates(self) -> bool:
         """Return whether the thread's code has a `for` loop or calls `next`."""
-        return _ITERATE in self._actions[_GLOBALS]
+        return ITERATE in self._actions[GLOBALS]
 
     def fills(self, obj: object) -> bool:
         """Return whether the thread's code adds to the queue or list `obj` by name."""
@@ -322,7 +208,7 @@ class ThreadEffects:
 
     def _may_draw_without_generator(self) -> bool:
         """Return False if each of torch's draws gets a new generator, or one that the search has reached."""
-        if not (passed := self._actions.get(_GENERATORS)):
+        if not (passed := self._actions.get(GENERATORS)):
             return False
         known = {"Generator"}
         for key, obj in self.objects.items():
@@ -363,11 +249,11 @@ class ThreadEffects:
         if code in self._codes:
             return
         self._codes.add(code)
-        actions = _actions_in(code)
+        actions = actions_in(code)
         for receiver, found in actions.items():
             self._actions[receiver] |= found
-        for name in actions.get(_GLOBALS, ()):
-            if name.startswith(_ASSIGN):
+        for name in actions.get(GLOBALS, ()):
+            if name.startswith(ASSIGN):
                 self._note_assigned(namespace)
             else:
                 self._reach(namespace.get(name), name, is_callback=False)
@@ -402,7 +288,7 @@ class ThreadEffects:
         if self._follows(namespace) or module in _MODULES_WITH_GENERATORS:
             for name in actions & namespace.keys():
                 self._reach(namespace.get(name), name, is_callback=False)
-        elif module == "torch" and any(action.startswith(_TORCH_DRAWS) for action in actions):
+        elif module == "torch" and any(action.startswith(TORCH_DRAWS) for action in actions):
             self._reach(namespace.get("default_generator"), _ITEM)
 
     def _call_method(self, owner: object, method: str) -> None:
@@ -416,7 +302,7 @@ class ThreadEffects:
             return
         self._read_code(code, function.__globals__)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            if _ASSIGN + name in _actions_in(code).get(_CELLS, ()):
+            if ASSIGN + name in actions_in(code).get(CELLS, ()):
                 self._note_assigned(cell)
             with contextlib.suppress(ValueError):  # the cell is empty
                 self._reach(cell.cell_contents, name)
