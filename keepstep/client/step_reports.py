@@ -115,10 +115,13 @@ class ReportReader:
 class RunComparison:
     """The result of a bit-for-bit comparison of two runs. `difference` is None if they are identical."""
 
-    identical: bool
     steps: int
     ranks: int
-    difference: str | None = None
+    difference: str | None
+
+    @property
+    def identical(self) -> bool:
+        return self.difference is None
 
 
 def compare(reference: RunReports, run: RunReports) -> RunComparison:
@@ -129,7 +132,7 @@ def compare(reference: RunReports, run: RunReports) -> RunComparison:
     ranks = reference.ranks()
     steps = min((len(reference.counted(rank)) for rank in ranks), default=0)
     difference = _first_difference(reference, run)
-    return RunComparison(identical=difference is None, steps=steps, ranks=len(ranks), difference=difference)
+    return RunComparison(steps=steps, ranks=len(ranks), difference=difference)
 
 
 def float_bits(value: float) -> bytes:

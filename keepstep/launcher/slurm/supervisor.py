@@ -13,7 +13,7 @@ import subprocess
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep import clock
 from keepstep.client.job import get_json
@@ -52,6 +52,13 @@ STOP_MARGIN_S = 60.0
 STORAGE_TIMEOUT_S = 600.0  # how long a job without a controller waits to read its ledger
 NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
 PREEMPTED = "the job is preempted"
+
+
+class _StopDecision(NamedTuple):
+    """Why the supervisor stops the job."""
+
+    reason: str
+    cause: EndCause | None
 
 
 def given_settings(submission: Submission) -> dict[str, str]:
@@ -142,8 +149,7 @@ class _Supervisor:
         )
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
         self._join_timeout_s, self._join_s = settings["join_timeout"], math.inf
-        self._stopped_for = ""  # a reason to requeue
-        self._stop_cause: EndCause | None = None
+        self._own_stop: _StopDecision | None = None  # also a reason to requeue
         self._leaving: set[str] = set()
         self._address: Address | None = None  # the last one that could be read
         self._rejected = False  # the agents rejected their options, and would do so again
@@ -259,8 +265,8 @@ class _Supervisor:
                     if self._should_stop(status, srun):
                         if not stopping:
                             self._replacements.cancel(only_waiting=True)
-                        reason = self._stopped_for or "Slurm ends the job"
-                        stopping = request_stop(attempt, reason, self._stop_cause) or stopping
+                        stop = self._own_stop or _StopDecision("Slurm ends the job", cause=None)
+                        stopping = request_stop(attempt, stop.reason, stop.cause) or stopping
                     elif self._options.mode == "run" and status["exit_code"] is None:
                         self._replacements.update(status)
             time.sleep(STATUS_INTERVAL_S if replaced else POLL_S)
@@ -275,34 +281,32 @@ class _Supervisor:
         return None
 
     def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
-        if self._signals.terminated or self._stopped_for:
+        if self._signals.terminated or self._own_stop is not None:
             return True
         # Replacement nodes are other jobs, so their ranks do not hear of a preemption.
         # The agents that do hear of it leave. An earlier release in a container reports only that they drain.
         leaving = set(status.get("leaving", status["draining"]))
         if leaving - self._leaving and self._is_preempted():
-            self._stopped_for = PREEMPTED
-            self._stop_cause = EndCause.PREEMPTED
+            self._own_stop = _StopDecision(PREEMPTED, EndCause.PREEMPTED)
             return True
         self._leaving = leaving
         if srun.poll() is not None and all(
             one["state"] == AgentConnectionState.LOST for one in status["nodes"]
         ):
-            self._stopped_for = f"no node is running, and srun exited with code {srun.returncode}"
-            self._stop_cause = EndCause.NODES_MISSING
-            self._log_line(self._stopped_for, "error")
+            self._own_stop = _StopDecision(
+                f"no node is running, and srun exited with code {srun.returncode}", EndCause.NODES_MISSING
+            )
+            self._log_line(self._own_stop.reason, "error")
             self._rejected = srun.returncode == EXIT_USAGE
             return True
         if not status["nodes"] and clock.running_s() >= self._join_s:  # the controller would wait forever
-            self._stopped_for = "no node has joined within --join-timeout"
-            self._stop_cause = EndCause.NODES_MISSING
+            self._own_stop = _StopDecision("no node has joined within --join-timeout", EndCause.NODES_MISSING)
             return True
         # A job that cannot save uses its remaining time, in which it may still finish.
         if signal.SIGUSR1 in self._signals.received and (saves := status["checkpoints"]):
             if not saves["obstacle"]:
-                self._stopped_for = "the time limit is near"
-                self._stop_cause = EndCause.TIME_LIMIT
-                self._log_line(f"{self._stopped_for}: stopping the job", "warning")
+                self._own_stop = _StopDecision("the time limit is near", EndCause.TIME_LIMIT)
+                self._log_line(f"{self._own_stop.reason}: stopping the job", "warning")
             return not saves["obstacle"]
         return False
 
@@ -323,7 +327,8 @@ class _Supervisor:
             return is_requeued
         if self._is_preempted():
             return requeue(self._attempt, PREEMPTED, self._log_line, counted=False)
-        reason = None if self._rejected else reason_to_requeue(end, self._stopped_for)
+        stopped_for = "" if self._own_stop is None else self._own_stop.reason
+        reason = None if self._rejected else reason_to_requeue(end, stopped_for)
         return reason is not None and requeue(self._attempt, reason, self._log_line)
 
     def _is_preempted(self) -> bool:
