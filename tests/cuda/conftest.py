@@ -10,6 +10,7 @@ import pytest
 from tests.cuda import hardware
 from tests.cuda.lane import Lane
 from tests.cuda.stub import build
+from tests.support.users import UID, running_as
 
 HERE = Path(__file__).resolve().parent
 
@@ -31,13 +32,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 @pytest.fixture(scope="session")
 def baselines(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """Set up the environment of all child processes, and yield the directory of the shared baseline runs."""
-    folder, messages = session_dir / "baselines", session_dir / "nccl"
-    folder.mkdir(exist_ok=True)
-    messages.mkdir(exist_ok=True)
+    folder = session_dir / "baselines"
+    messages = session_dir / "nccl"
     variables = {"PYTHONPATH": build.prepend("PYTHONPATH", build.ROOT), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
-    with pytest.MonkeyPatch.context() as patch:
+    # The session's first test may be one that keeps root, but all later ones write to these folders.
+    with running_as(UID):
+        folder.mkdir(exist_ok=True)
+        messages.mkdir(exist_ok=True)
         if hardware.uses_stub():
             variables |= build.environment(messages)
+    with pytest.MonkeyPatch.context() as patch:
+        if hardware.uses_stub():
             patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
         for name, value in variables.items():
             patch.setenv(name, value)
