@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster, Process
+from tests.support.lanes import ROOT
 from tests.transparent.harness.drills import drill_results
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -31,7 +32,11 @@ def contents(folder, pattern):
 def paused_job(folder, *arguments, options=(), is_known=True):
     """Yield a job that waits after step 10. Its newest checkpoint is of step 8."""
     script = [SCRIPT, str(folder), *arguments]
-    with Cluster(folder, script, ranks_per_node=1, spares=1, options=options) as cluster:
+    # UNKNOWN_PYTHON imports a module of the tests.
+    environment = {"PYTHONPATH": os.pathsep.join([str(ROOT), os.environ["PYTHONPATH"]])}
+    with Cluster(
+        folder, script, ranks_per_node=1, spares=1, options=options, environment=environment
+    ) as cluster:
         for name in ("spare", "a", "b"):
             cluster.add(name, slots=1, spare=name == "spare")
         cluster.wait_until(lambda: 10 in steps(folder), WAIT_S, "step 10", poll_s=0.3)
