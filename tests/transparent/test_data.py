@@ -20,7 +20,7 @@ STREAM_INPUTS = {
 @pytest.mark.parametrize("options", [[], ["--persistent"]], ids=["per_epoch", "persistent"])
 def test_loader_workers(tmp_path, options):
     plan = [
-        Kill(4, ranks=(0,)),
+        Kill(4, ranks=(0,), at="backward"),  # the rank has a batch and a loss to compare
         Kill(10, ranks=(1,), at="evaluation"),
         Kill(15, ranks=(0,)),  # the validation workers are now older than the snapshot, but not the warm-up
         Kill(at=CATCH_UP),

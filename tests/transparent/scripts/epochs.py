@@ -40,6 +40,7 @@ def train_step(model, optimizer, x, y, meters):
     output = model(x)
     loss = nn.functional.cross_entropy(output, y)
     loss.backward()
+    mark("backward")
     optimizer.step()
     meters["right"].update((output.argmax(1) == y).sum().item())
     return loss.item()
