@@ -76,11 +76,9 @@ class FileReplay:
         self._past = PastFiles(pending)
         journal.markers |= self._markers.unwritten
         # A later replacement must see the markers as well, so their operations leave the journal.
-        exposed = self._exposed
-        seen = {
-            *self._markers.unrepeated,
-            *([exposed.path] if exposed and exposed.effect is Effect.MKDIR else []),
-        }
+        seen = set(self._markers.unrepeated)
+        if self._exposed is not None and self._exposed.effect is Effect.MKDIR:
+            seen.add(self._exposed.path)
         journal.operations = [one for one in operations if one.path not in seen or one.effect in APPENDS]
         self._created = {operation.victim for operation in done if operation.creates_file}
         self._created |= journal.markers - self._markers.unrepeated  # those of earlier workers
