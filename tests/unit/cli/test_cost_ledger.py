@@ -1,12 +1,12 @@
 """`keepstep cost --ledger` uses a job's own measurements, and says what it assumes instead."""
 
-import tarfile
 from pathlib import Path
 
 import pytest
 
 from keepstep.cli.main import run
 from keepstep.ledger.store import Ledger
+from tests.support.archives import extract
 from tests.unit.cli.test_cost import run_json
 
 COST = ("cost", "--gpus", "64", "--failures", "100", "--json", "-", "--ledger")
@@ -114,8 +114,7 @@ def test_unusable_ledger_is_rejected(tmp_path, capsys, entries, message):
 
 @pytest.mark.parametrize(("release", "has_overhead"), [("v0_1_0", False), ("v0_5_0", True)])
 def test_real_ledger_of_an_earlier_release_gives_what_it_has(tmp_path, capsys, release, has_overhead):
-    with tarfile.open(Path(__file__).parents[2] / "compat" / release / "runs.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract(Path(__file__).parents[2] / "compat" / release / "runs.tar.gz", tmp_path)
     text = " ".join(run_json(capsys, *COST, str(tmp_path / "run"))["assumptions"])
     assert ("Ledger: an overhead of" if has_overhead else "Assumed 0.5%") in text
     assert "Ledger: a mean recovery time" in text
