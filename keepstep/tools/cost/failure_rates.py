@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from keepstep.tools.cost.measured_job import MeasuredJob
 
 DEFAULT_PER_1000_NODE_DAYS = 6.5
+# A ledger cannot tell a kill by hand from a failure, and one kill in a brief trial gives an enormous rate.
+_IMPLAUSIBLE_RATE_FACTOR = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,14 @@ def _of_ledger(job: MeasuredJob, node_gpus: int) -> SourcedRate:
     summary = f"Ledger: {job.failures:,} failure{plural} on {job.gpus:,} GPUs in {job.span_h:,.4g} h."
     if not job.failures:
         return replace(_DEFAULT_RATE, assumptions=(summary, *_DEFAULT_RATE.assumptions))
-    return SourcedRate(_rate(job.failures, job.span_h, job.gpus, job.path) * node_gpus * DAY_H, (summary,))
+    per_node_day = _rate(job.failures, job.span_h, job.gpus, job.path) * node_gpus * DAY_H
+    factor = per_node_day / _DEFAULT_RATE.per_node_day
+    if factor > _IMPLAUSIBLE_RATE_FACTOR:
+        summary += (
+            f" That is {factor:,.0f} times the default rate."
+            " If you killed ranks by hand, give your real mean time to failure with --mttf."
+        )
+    return SourcedRate(per_node_day, (summary,))
 
 
 def _of_trace(path: Path, gpus: int, options: TraceOptions) -> SourcedRate:

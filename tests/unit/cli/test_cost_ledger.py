@@ -67,6 +67,13 @@ def test_ledger_without_measurements_names_each_default(tmp_path, capsys):
     ]
 
 
+@pytest.mark.parametrize(("gpus", "is_noted"), [(8, True), (8_000, True), (10_000, False)])
+def test_implausible_failure_rate_is_pointed_out(tmp_path, capsys, gpus, is_noted):
+    # One failure in two minutes on 8,862 GPUs is 100 times the default rate.
+    ledger = write_ledger(tmp_path, ("job", {"job": "j", "world_size": gpus}), closed(1, 16), end())
+    assert ("--mttf" in run_json(capsys, *COST, ledger)["assumptions"][0]) == is_noted
+
+
 def test_recovery_time_leaves_out_migrations_rollbacks_and_waits_for_a_node(tmp_path, capsys):
     waited = [("incident", {"number": 1}), ("note", {"about": "node", "node": "new"}), closed(1, 120)]
     others = [closed(2, 50, "moved"), closed(3, 50, "rollback"), closed(4, 36)]
