@@ -106,6 +106,16 @@ def assert_logs_are_complete(baseline: Outcome, first: Outcome, resumed: Outcome
         assert {step for step, *_ in actual - expected} <= repeated, actual - expected
 
 
+def assert_protected_except_for_the_lost_mirror(run: Outcome) -> None:
+    """The killed node has rank 1's mirror. Rank 1 reports that gap if it reaches a commit point before the recovery."""
+    reasons = re.findall(r"protection off(.*)", run.console)
+    assert all(re.search(r"rank 1: .*no mirror does", reason) for reason in reasons), run.describe()
+    gaps = run.console.count("error: protection off")
+    assert gaps == run.console.count("protection is on again") <= 1, run.describe()
+    assert "protection off" not in run.console.partition("incident 1 resolved")[0], run.describe()
+    assert "protection off" not in run.console.partition("incident 2 resolved")[2], run.describe()
+
+
 def check_faults(folder: Path, job: JobDescription, *after_resume: Call) -> tuple[Outcome, Outcome]:
     """Compare the job with its baseline after drills and all faults. Returns its runs before and after the stop."""
     baseline = run_baseline(folder / "baseline", job)
@@ -117,8 +127,9 @@ def check_faults(folder: Path, job: JobDescription, *after_resume: Call) -> tupl
     resumed = run_protected(folder / "resumed", dataclasses.replace(job, spares=0), after_resume, after=first)
     assert_continues(baseline, first, resumed)
     assert resumed.announcements[0].step > stop.step
+    assert_protected_except_for_the_lost_mirror(first)
+    assert "protection off" not in resumed.console, resumed.describe()
     for run in (first, resumed):
-        assert "protection off" not in run.console, run.describe()
         assert not any(incident.get("inexact_reason") for incident in run.incidents), run.describe()
     assert_logs_are_complete(baseline, first, resumed)
     return first, resumed
