@@ -178,8 +178,6 @@ INTERNALS: dict[str, str] = {
     "torch.cuda.CUDAGraph.capture_begin": TRANSPARENT,
     "torch.cuda.CUDAGraph.capture_end": TRANSPARENT,
     "torch.cuda.CUDAGraph.replay": TRANSPARENT,
-    "torch.jit._builtins._find_builtin": TRANSPARENT,
-    "torch.jit._builtins._register_builtin": TRANSPARENT,
     "torch.nn.parallel.DistributedDataParallel._ddp_init_helper": TRANSPARENT,
     "torch.nn.parallel.DistributedDataParallel._register_builtin_comm_hook": TRANSPARENT,
     "torch.optim.Optimizer.profile_hook_step": TRANSPARENT,

@@ -16,6 +16,16 @@ def only_for_keepstep(owner, name, applies=lambda *arguments: True, error=TypeEr
     setattr(owner, name, changed)
 
 
+def with_read_only_method(base, method):
+    class Metaclass(type(base)):
+        def __setattr__(cls, name, value):
+            if name == method:
+                raise TypeError(f"{name} is read-only")
+            super().__setattr__(name, value)
+
+    return Metaclass(base.__name__, (base,), {})
+
+
 def alter():
     import torch
     import torch.distributed.distributed_c10d as c10d
@@ -35,11 +45,7 @@ def alter():
             case "storages":
                 del torch._C._storage_id
             case "last-patches":
-                only_for_keepstep(
-                    torch.jit._builtins,
-                    "_register_builtin",
-                    lambda function, name: "foreach" in name and hasattr(function, "__wrapped__"),
-                )
+                torch.cuda.CUDAGraph = with_read_only_method(torch.cuda.CUDAGraph, "replay")
             case "connections":
                 only_for_keepstep(c10d.ProcessGroupGloo, "_set_default_timeout", error=RuntimeError)
             case "hooks-of-rank-1" if os.environb.get(b"RANK") == b"1":

@@ -77,6 +77,17 @@ def test_every_imported_private_torch_module_is_listed() -> None:
             assert module in listed, f"{path.name} imports {module}: add it to torch_internals.INTERNALS"
 
 
+@pytest.mark.slow
+def test_every_listed_internal_is_still_used() -> None:
+    """An obsolete entry would end protection needlessly once PyTorch drops it."""
+    unused = {name.rpartition(".")[2] for name in torch_internals.INTERNALS}
+    for path in PACKAGE.rglob("*.py"):
+        if path.name != "torch_internals.py":
+            source = path.read_text(encoding="utf-8")
+            unused = {name for name in unused if name not in source}
+    assert not unused
+
+
 def is_private(name: object) -> bool:
     return isinstance(name, str) and name.startswith("_") and not name.startswith("__")
 
