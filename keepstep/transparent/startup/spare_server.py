@@ -29,7 +29,7 @@ from keepstep.transparent.startup.leading_imports import (
 )
 from keepstep.worker.process import forking, local_rank, output, script_runner
 from keepstep.worker.process.forked_exit import keep_inherited
-from keepstep.worker.process.heap import freeze_inherited
+from keepstep.worker.process.heap import freeze_inherited, unfreeze_at_exit
 from keepstep.worker.session.rank_environment import rank_variables
 
 # It is absolute, because importlib.invalidate_caches() drops the finders of relative entries.
@@ -161,6 +161,7 @@ def _run_child(child: forking.ForkedChild, imports: _SharedImports) -> None:
         os.sched_setaffinity(0, imports.initial_cpus)
         forking.start_normally(child.order, str(error))
     print("keepstep: this process was forked with torch imported", file=sys.stderr, flush=True)
+    unfreeze_at_exit()
     launch.change_variables(imports.startup_variables)
     launch.variables_of_imports.update(imports.import_variables)
     run = bootstrap.run if child.is_worker else script_runner.run

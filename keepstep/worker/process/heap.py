@@ -7,7 +7,9 @@ and CPython 3.12 freeze objects too. A scan therefore checks that it finds a mar
 
 from __future__ import annotations
 
+import atexit
 import gc
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -22,6 +24,20 @@ def freeze_inherited() -> None:
     global _marker
     gc.freeze()
     _marker = [sys]
+
+
+def unfreeze_at_exit() -> None:
+    """Let this process free its inherited objects at exit, like one that was not forked.
+
+    Frozen cycles are never freed, and extensions such as Triton report the objects that they keep alive as leaks.
+    """
+    atexit.register(_unfreeze_in_process, os.getpid())
+
+
+def _unfreeze_in_process(pid: int) -> None:
+    # The script's forked children inherit the exit handler, but must not free their parent's objects.
+    if os.getpid() == pid:
+        gc.unfreeze()
 
 
 def tracked_objects() -> list[Any]:

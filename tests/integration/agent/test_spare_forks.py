@@ -44,6 +44,14 @@ print(json.dumps({
 }))
 sys.exit(3)
 """
+REPORT_FROZEN_OBJECTS = """
+import atexit, gc, sys
+import torch
+assert gc.get_freeze_count()
+atexit.unregister(gc.freeze)  # the tests' sitecustomize registers it
+atexit._run_exitfuncs()
+print(f"frozen at exit: {gc.get_freeze_count()}", file=sys.stderr)
+"""
 OWN_VARIABLES = ("KEEPSTEP_WORKER", "KEEPSTEP_PAGE", "KEEPSTEP_STACKS", "TORCHELASTIC_ERROR_FILE")
 
 
@@ -131,6 +139,16 @@ async def test_forked_spare_equals_a_started_one(tmp_path):
         described = [await node.description(may_fork=may_fork) for may_fork in (True, True, False)]
     assert len({description.pop("seed") for description in described}) == 3
     assert described[0] == described[1] == described[2]
+
+
+@async_test
+async def test_forked_spare_unfreezes_inherited_objects_at_exit(tmp_path):
+    async with spare_node(tmp_path) as node:
+        node.script.write_text(REPORT_FROZEN_OBJECTS)
+        worker = await node.started(node.request())
+        await worker.process.wait(WAIT_S)
+    errors = log_path(tmp_path, worker.number, "stderr").read_text()
+    assert FORKED in errors and "frozen at exit: 0" in errors, errors
 
 
 @async_test

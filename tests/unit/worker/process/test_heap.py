@@ -30,3 +30,27 @@ def test_frozen_objects_are_found_and_stay_frozen(before):
 def test_scans_freeze_nothing_unless_the_script_did(before):
     is_collectable = "assert any(obj is own for obj in gc.get_objects())"
     run(IMPORT, before, "own = Sampler()", "gc.collect()", SCANS, is_collectable)
+
+
+EXIT_WITH_A_CHILD = """
+import atexit, gc, os
+from keepstep.worker.process import heap
+
+class Cycle:
+    def __del__(self, write=os.write):
+        write(1, self.owner)
+
+atexit.unregister(gc.freeze)  # the tests' sitecustomize registers it
+inherited = Cycle()
+inherited.itself = inherited
+heap.freeze_inherited()
+heap.unfreeze_at_exit()
+inherited.owner = b"child"
+if os.fork():
+    os.wait()
+    inherited.owner = b"worker"
+"""
+
+
+def test_only_the_worker_frees_inherited_cycles_at_exit():
+    assert subprocess.check_output([sys.executable, "-c", EXIT_WITH_A_CHILD], timeout=60) == b"worker"
