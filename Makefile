@@ -58,27 +58,32 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
-SHARE_4 := test-transparent PART=1/3
-SHARE_5 := test-transparent PART=2/3
-SHARE_6 := test-transparent PART=3/3
-SHARE_7 := test-stacks PART=1/3
-SHARE_8 := test-stacks PART=2/3
-SHARE_9 := test-stacks PART=3/3
-SHARE_10 := test-cuda PART=1/4
-SHARE_11 := test-cuda PART=2/4
-SHARE_12 := test-cuda PART=3/4
-SHARE_13 := test-cuda PART=4/4
-SHARE_14 := test-schedulers test-slow
-SHARE_15 := test-wheel
-SHARE_16 := test-python-3.12
-SHARE_17 := test-python-3.13 test-python-3.14
-SHARE_18 := test-suites
-SHARE_19 := test-newer-slurm
-SHARE_20 := test-nfs
+SHARE_4 := test-transparent PART=1/6
+SHARE_5 := test-transparent PART=2/6
+SHARE_6 := test-transparent PART=3/6
+SHARE_7 := test-transparent PART=4/6
+SHARE_8 := test-transparent PART=5/6
+SHARE_9 := test-transparent PART=6/6
+SHARE_10 := test-stacks PART=1/3
+SHARE_11 := test-stacks PART=2/3
+SHARE_12 := test-stacks PART=3/3
+SHARE_13 := test-cuda PART=1/6
+SHARE_14 := test-cuda PART=2/6
+SHARE_15 := test-cuda PART=3/6
+SHARE_16 := test-cuda PART=4/6
+SHARE_17 := test-cuda PART=5/6
+SHARE_18 := test-cuda PART=6/6
+SHARE_19 := test-schedulers test-slow
+SHARE_20 := test-wheel
+SHARE_21 := test-python-3.12
+SHARE_22 := test-python-3.13 test-python-3.14
+SHARE_23 := test-suites
+SHARE_24 := test-newer-slurm
+SHARE_25 := test-nfs
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
