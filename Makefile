@@ -305,6 +305,7 @@ test-python-%: python-%
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
 	  tests/unit/transparent/startup/test_bootstrap.py tests/unit/transparent/process/test_cpython.py tests/unit/transparent/changes \
 	  tests/unit/transparent/process/test_clocks.py tests/unit/transparent/snapshot/test_histories.py tests/unit/patching/test_builtin_functions.py \
+	  tests/unit/transparent/snapshot/test_thread_effects.py \
 	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 
