@@ -2,7 +2,7 @@
 
 A replacement could not otherwise know a run id from broadcast_object_list, a pipeline's shapes or a dataset
 mean. Each rank logs the outputs of its setup collectives, and its replacement gets them in the same order.
-Large float tensors are treated as state: the state transfer restores them, or a warning is logged.
+Float tensors that do not fit are treated as state: the state transfer restores them, or a warning is logged.
 
 In the first steps, only data from a single other rank is logged, such as the shapes that pipeline stages
 exchange, or an object from rank 0. Faked reductions and gathers are good enough for a warm-up.
@@ -16,7 +16,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable, Container, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed.distributed_c10d as c10d
@@ -50,6 +50,16 @@ NOT_KEPT = (
 LogEntry = list[torch.Tensor]  # the outputs of one collective; an omitted output is an empty tensor
 
 
+class _FloatOutput(NamedTuple):
+    """A float output of a setup collective, and its place in the log."""
+
+    tensor: weakref.ref[torch.Tensor]
+    size_bytes: int
+    collective: str
+    entry: LogEntry
+    position: int
+
+
 def _is_float(tensor: torch.Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
@@ -69,7 +79,7 @@ def _in_object_collective() -> bool:
 
 
 def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a collective's arguments, with its large outputs replaced by new tensors on the same memory.
+    """Return a collective's arguments, with its float outputs replaced by new tensors on the same memory.
 
     `ReplayLog.end_setup` warns about outputs that are still alive. A backend's thread drops its references
     some time after the collective has completed, so it must not hold the tensor objects that the log watches.
@@ -80,7 +90,7 @@ def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
 def _aliased(value: Any) -> Any:
     if isinstance(value, list):
         return [_aliased(item) for item in value]
-    if type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes > MAX_FLOATS_BYTES:
+    if type(value) is torch.Tensor and value.layout is torch.strided and _is_float(value):
         return value.detach()
     return value
 
@@ -91,7 +101,7 @@ class ReplayLog:
     def __init__(self) -> None:
         self._entries: dict[str, deque[LogEntry]] = {}
         self._bytes = 0  # excluding floats
-        self._large: list[tuple[weakref.ref[torch.Tensor], str]] = []
+        self._setup_floats: list[_FloatOutput] = []
         self.replayed: deque[LogEntry] = deque(maxlen=2)
         self.groups: list[str] = []  # keys of the rank's groups, in creation order
         self.parameters = ""  # digest of the parameter names
@@ -131,8 +141,10 @@ class ReplayLog:
             size = tensor.numel() * tensor.element_size()
             if _is_float(tensor):
                 left_out = self.setup_over or size > MAX_FLOATS_BYTES
-                if left_out and not self.setup_over:
-                    self._large.append((weakref.ref(tensor), name))
+                if not self.setup_over:
+                    self._setup_floats.append(
+                        _FloatOutput(weakref.ref(tensor), size, name, entry, len(entry))
+                    )
             else:
                 self._bytes += size
                 left_out = self._bytes > MAX_PLAIN_BYTES
@@ -144,22 +156,19 @@ class ReplayLog:
         `state` holds the storage keys of all protected tensors.
         """
         self.setup_over = True
-        every = (entry for kept in self._entries.values() for entry in kept)
-        floats = [
-            (one.nbytes, entry, at) for entry in every for at, one in enumerate(entry) if _is_float(one)
-        ]
+        warnings = []
         total_bytes = 0
-        for size, entry, at in sorted(floats, key=lambda item: item[0]):
-            total_bytes += size
-            if total_bytes > MAX_ALL_FLOATS_BYTES:
-                entry[at] = torch.empty(0)
-        alive = [(tensor, name) for ref, name in self._large if (tensor := ref()) is not None]
-        self._large.clear()
-        return [
-            NOT_KEPT.format(size=tensor.nbytes, name=name)
-            for tensor, name in alive
-            if storage_key(tensor) not in state
-        ]
+        for output in sorted(self._setup_floats, key=lambda output: output.size_bytes):
+            total_bytes += output.size_bytes
+            if output.size_bytes <= MAX_FLOATS_BYTES and total_bytes <= MAX_ALL_FLOATS_BYTES:
+                continue
+            output.entry[output.position] = torch.empty(0)
+            # A tensor that has been freed was a temporary, which the steps cannot read.
+            tensor = output.tensor()
+            if tensor is not None and storage_key(tensor) not in state:
+                warnings.append(NOT_KEPT.format(size=output.size_bytes, name=output.collective))
+        self._setup_floats.clear()
+        return warnings
 
     def to_bytes(self) -> bytes:
         """Serialize the log for the agent. Raises UsageError if it is too large."""

@@ -81,13 +81,26 @@ def test_large_floats_are_omitted_and_smallest_are_kept_first() -> None:
     for _ in range(replay_log.MAX_ALL_FLOATS_BYTES // bias.nbytes + 10):
         record(live, "broadcast", bias)
     record(live, "allreduce", mean)
-    [warning] = live.end_setup({replay_log.storage_key(weights)})
+    [warning] = live.end_setup({replay_log.storage_key(weights), replay_log.storage_key(bias)})
     assert "400000 bytes" in warning and "(broadcast) is not protected" in warning
     data = live.to_bytes()
     assert len(data) <= replay_log.MAX_ALL_FLOATS_BYTES
     replayed, output = ReplayLog.from_bytes(data), torch.zeros(())
     assert not replayed.replay(GROUP, "broadcast", [weights])
     assert replayed.replay(GROUP, "allreduce", [output]) and output == mean
+
+
+def test_small_floats_beyond_the_total_limit_are_reported() -> None:
+    live = ReplayLog()
+    count = replay_log.MAX_ALL_FLOATS_BYTES // replay_log.MAX_FLOATS_BYTES
+    tables = [torch.ones(replay_log.MAX_FLOATS_BYTES // 4) for _ in range(count + 2)]
+    for table in tables:
+        record(live, "broadcast", table)
+    record(live, "broadcast", tables[0].clone())  # already freed
+    warnings = live.end_setup(())
+    assert warnings == [replay_log.NOT_KEPT.format(size=replay_log.MAX_FLOATS_BYTES, name="broadcast")] * 2
+    replayed = ReplayLog.from_bytes(live.to_bytes())
+    assert [replayed.replay(GROUP, "broadcast", [table]) for table in tables] == [True] * count + [False] * 2
 
 
 @pytest.mark.parametrize("size", [replay_log.MAX_LOG_BYTES + 1000, replay_log.MAX_PLAIN_BYTES + 1000])

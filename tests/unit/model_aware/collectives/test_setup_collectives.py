@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
 import torch
 
+from keepstep.model_aware.collectives import replay_log
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.worker.groups.work import DoneWork
 
 
-def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None:
+@pytest.mark.parametrize("temporary_length", [30_000, 30])
+def test_a_temporary_that_only_the_backend_still_holds_is_not_reported(monkeypatch, temporary_length) -> None:
+    monkeypatch.setattr(replay_log, "MAX_ALL_FLOATS_BYTES", 0)
     held = []
 
     def broadcast(tensors: list[torch.Tensor], options: object) -> DoneWork:
@@ -26,7 +30,7 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
     group.inner = SimpleNamespace(broadcast=broadcast)
     kept = torch.zeros(50_000)
     group.broadcast([kept]).wait()
-    group.broadcast([torch.zeros(30_000)]).wait()
+    group.broadcast([torch.zeros(temporary_length)]).wait()
     [warning] = groups.replay_log.end_setup(())
     assert "200000 bytes" in warning and kept.all()
 
