@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from keepstep.cli.main import app
 from keepstep.config import settings
+from keepstep.core.timeouts import DRAIN, Workload
 from tests.support.needs import needs
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -49,6 +50,16 @@ def test_unit_uses_existing_flags(unit: Path) -> None:
     help_text = CliRunner().invoke(app, [command[0], "--help"]).output
     for flag in re.findall(r"--[a-z-]+", line):
         assert flag in help_text, flag
+
+
+@pytest.mark.parametrize("daemon", ["agent", "controller"])
+def test_stop_allows_for_the_drain_or_save_of_a_large_job(daemon: str, tmp_path: Path) -> None:
+    defaults = settings.resolve({}, {}, tmp_path)
+    large_job = Workload(step_s=10, state_bytes=40 * 10**9, startup_s=300)
+    needed_s = max(DRAIN.timeout_s(large_job), large_job.step_s + defaults["checkpoint_timeout"])
+    text = (ROOT / "deploy" / "systemd" / f"keepstep-{daemon}@.service").read_text()
+    [minutes] = re.findall(r"^TimeoutStopSec=(\d+)min$", text, re.M)
+    assert int(minutes) * 60 > needed_s
 
 
 def settings_shown(name: str) -> dict[str, str]:
