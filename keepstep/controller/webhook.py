@@ -39,7 +39,7 @@ DELIVERY = "Keepstep-Delivery"
 FIELDS = (
     *("number", "state", "cause", "reason", "victims", "time_s", "generations", "replacements", "resolution"),
     *("verdict", "total_s", "phases_s", "steps_lost", "steps_recomputed", "transfer_bytes", "bit_exact"),
-    *("unverified", "comparison", "would", "blame"),
+    *("inexact_reason", "unverified", "comparison", "would", "blame"),
 )
 JOB_ENDED = "job.ended"
 

@@ -107,7 +107,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
         harness.hook.start()
         index.add("incident", incident(), 1.0)
         index.add("incident_phase", incident(generations=[1]), 2.0)
-        index.add("incident_closed", incident(resolution="rebuilt", total_s=0.2), 3.0)
+        index.add("incident_closed", incident(resolution="rebuilt", inexact_reason="a file changed"), 3.0)
         await wait_until_async(lambda: len(receiver.seen) == 2)
         await harness.hook.close()
         assert harness.hook.stats() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
@@ -117,6 +117,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     bodies = [json.loads(body) for _, _, body in receiver.seen]
     assert [body["event"] for body in bodies] == ["incident.opened", "incident.closed"]
     assert bodies[1]["incident"]["state"] == "closed" and bodies[1]["incident"]["resolution"] == "rebuilt"
+    assert bodies[1]["incident"]["inexact_reason"] == "a file changed"
     assert all(body["job"] == "job-1" and "evidence" not in body["incident"] for body in bodies)
     for _, headers, body in receiver.seen:  # verify as docs/reference/deployment/webhooks.md describes
         signed = headers["Keepstep-Timestamp"].encode() + b"." + body
