@@ -30,9 +30,9 @@ from tests.unit.core.harness import report_failure, started, training
 STUCK = "rank 1: worker 1 is considered failed (a kernel is stuck: its GPU has made no progress for 31 s)"
 
 
-def refuted(job, incident=1):
+def refuted(job, incident=1, reason="it was busy"):
     job.past.append(
-        Persist(kind="note", body={"about": REFUTED_NOTE, "incident": incident, "reason": "it was busy"})
+        Persist(kind="note", body={"about": REFUTED_NOTE, "incident": incident, "reason": reason})
     )
     return job
 
@@ -59,6 +59,11 @@ def test_report_lists_needless_recoveries_without_credit():
     text = as_text({**found, "ledgers": []})
     assert "Needless recoveries: 2." in text
     assert text.count("needless: it was busy") == 2
+
+
+def test_refutation_without_a_reason_still_counts():
+    [record] = history_of(refuted(killed_and_rebuilt(), reason="")).failures
+    assert record.refuted
 
 
 def test_refuted_suspicion_that_cost_the_job_is_not_the_scripts_fault():

@@ -1,5 +1,6 @@
 """Collectives across a failure: what stays pending, what is repeated and what a replacement adopts."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.transparent.collectives import objects
+from keepstep.transparent.collectives.issuer import IN_THREAD
 from keepstep.transparent.collectives.operations.log import LIMIT_VARIABLE, SHARD_LIMIT_VARIABLE
 from tests.unit.transparent.collectives.cluster import DEADLINE_S, Rank
 
@@ -55,6 +57,14 @@ def test_replacements_adopt_results_that_a_survivor_has_seen(make_cluster):
     assert segment(cluster.ranks[1], 900) == (15, 5)
     cluster.commit()
     assert cluster.each(lambda rank: segment(rank, 1)) == [(3, 1)] * 3
+
+
+def test_replacement_is_an_ordinary_rank_after_its_first_commit(make_cluster):
+    cluster = make_cluster("aa")
+    cluster.replace(1)
+    assert [rank.collectives.issuer.is_replacement for rank in cluster.ranks] == [False, True]
+    cluster.commit()
+    assert not cluster.ranks[1].collectives.issuer.is_replacement
 
 
 @pytest.mark.slow
@@ -184,6 +194,14 @@ def test_trimmed_log_restarts_only_the_lost_ranks_shard_group(make_cluster, monk
     assert not cluster.replace(2, 3, setup=setup).restart
     assert cluster.each(segment, [2, 3]) == expected[2:]
     cluster.commit()
+
+
+def test_collective_in_a_thread_of_the_script_is_a_problem(make_cluster):
+    cluster = make_cluster("aa")
+    with ThreadPoolExecutor(2) as threads:
+        assert list(threads.map(lambda rank: summed(rank.world, 1), cluster.ranks)) == [2, 2]
+    (problem,) = cluster.ranks[0].collectives.problems()
+    assert problem.fix in IN_THREAD
 
 
 def test_full_log_among_replicas_is_a_problem_until_the_next_commit_point(make_cluster, monkeypatch):

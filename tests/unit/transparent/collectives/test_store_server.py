@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
-from keepstep.transparent.collectives.store import _recorded_name
+from keepstep.transparent.collectives.store import DefaultStore, _GenerationServer, _recorded_name
+from keepstep.transparent.collectives.store_patches import _is_same_host
 from keepstep.transparent.collectives.store_server import NativeStore, StoreAddress, StoreHost, WrittenKeys
 from keepstep.worker.groups.script_store import StoreCall
 
@@ -76,3 +79,24 @@ def test_server_listens_only_on_its_address(host):
 def test_answers_keep_the_names_of_released_checkpoints():
     assert _recorded_name(StoreCall("get", ("default_pg/0//a",), TIMEOUT)) == "store.get 0//a"
     assert _recorded_name(StoreCall("check", (["default_pg/0//a"],), TIMEOUT)) == "store.check ['0//a']"
+
+
+def test_forked_child_follows_the_server_to_a_later_generation(monkeypatch):
+    def connect_generation(port):
+        link = Mock(rank=1)
+        link.store.get_within.return_value = json.dumps(["127.0.0.1", port]).encode()
+        server = _GenerationServer(link, has_completed=False)
+        store._find(server, None)
+        return server
+
+    store = DefaultStore()
+    # A child keeps the generation of its fork, and shares only the latest address with its parent.
+    store._server = connect_generation(1001)
+    connect_generation(1002)
+    assert store.address().port == 1001
+    monkeypatch.setattr(store, "_pid", os.getppid())
+    assert store.address().port == 1002
+
+
+def test_two_addresses_of_this_machine_are_the_same_host():
+    assert _is_same_host("127.0.0.1", "127.0.0.2")

@@ -197,6 +197,14 @@ def test_truncated_log_is_copied_within_the_limit(tmp_path, monkeypatch):
     assert Path(f"copies{tmp_path}/first.log").read_text() == Path("second.log").read_text() == "rows"
 
 
+def test_log_beside_the_checkpoints_may_be_truncated(tmp_path):
+    save("out/last.pt")
+    Path("out/train.log").write_text("rows")
+    with guarded():
+        Path("out/train.log").write_text("")
+    assert Path(f"copies{tmp_path}/out/train.log").read_text() == "rows"
+
+
 def test_stopping_changes_no_attribute_of_a_library():
     def attributes():
         return [dict(vars(owner)) for owner in (torch.UntypedStorage, torch.nn.Module, subprocess.Popen)]

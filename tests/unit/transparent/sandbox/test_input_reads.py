@@ -8,6 +8,7 @@ import pytest
 
 from keepstep.core.worker.input_policy import FileChange
 from keepstep.transparent.sandbox.inputs import reads as reads_module
+from keepstep.transparent.sandbox.inputs.differences import lost_directory
 from keepstep.transparent.sandbox.inputs.known import KnownInputs
 from keepstep.transparent.sandbox.inputs.reads import InputReads
 from keepstep.transparent.sandbox.inputs.record import KEYED, InputKind
@@ -89,3 +90,12 @@ def test_only_data_counts_as_lost_with_its_directory(reads, known, tmp_path, nam
     assert not known.check.for_next_read(name, file).facts.has_lost_directory
     shutil.rmtree(tmp_path / "mount")
     assert known.check.for_next_read(name, file).facts.has_lost_directory == is_lost
+
+
+@pytest.mark.parametrize("is_generated", [False, True])
+def test_removed_directory_of_the_jobs_own_files_is_no_outage(reads, known, tmp_path, is_generated):
+    name = "mount/train.bin"
+    read(reads, tmp_path / name)
+    known.own.files[name] = known.own.files[name]._replace(is_generated=is_generated)
+    shutil.rmtree(tmp_path / "mount")
+    assert lost_directory(known) == (None if is_generated else str(tmp_path / "mount"))

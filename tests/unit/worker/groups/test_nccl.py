@@ -12,8 +12,10 @@ import torch.distributed as dist
 
 from keepstep.model_aware.api import Run
 from keepstep.worker.groups.backend_names import NcclRequest
-from keepstep.worker.groups.cuda_group import NcclGroup
+from keepstep.worker.groups.cuda_group import CommunicatorSetupError, NcclGroup
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.nccl2 import Nccl2Group
+from keepstep.worker.process import cuda_graphs
 
 
 def test_cpu_tensors_use_gloo() -> None:
@@ -39,3 +41,27 @@ def test_unused_gpus_produce_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(logged) == 1 and 'backend="cpu:gloo,cuda:nccl"' in logged[0]
     session.device_type = "cuda"
     assert run.device.type == "cuda"
+
+
+def test_capture_creates_no_communicator_before_the_peers_have_arrived(monkeypatch):
+    """The creation blocks and cannot be aborted, so a lost peer would hang the rank."""
+    gloo = Mock(rank=lambda: 0, size=lambda: 2)
+    meet = Mock(side_effect=TimeoutError("rank 1 is missing"))
+    group = Nccl2Group(Mock(), gloo, NcclRequest(), dist.HashStore(), meet)
+    monkeypatch.setattr(group, "_create_backend", Mock(side_effect=AssertionError("it would hang")))
+    with pytest.raises(CommunicatorSetupError, match="rank 1 is missing"):
+        group.launch_captured([("allreduce", ([torch.ones(1)],))], grouped=False)
+
+
+@pytest.mark.parametrize(
+    ("has_lent", "has_captured", "may_hold"), [(True, True, True), (True, False, False), (False, True, False)]
+)
+def test_unseen_collectives_need_a_capture_and_a_lent_communicator(
+    monkeypatch, has_lent, has_captured, may_hold
+):
+    monkeypatch.setattr(cuda_graphs, "_has_captured_collective", False)
+    monkeypatch.setattr(cuda_graphs, "_has_lent_communicator", False)
+    monkeypatch.setattr(cuda_graphs, "has_captured", lambda: has_captured)
+    if has_lent:
+        cuda_graphs.note_lent_communicator()
+    assert cuda_graphs.may_hold_communicators() == may_hold

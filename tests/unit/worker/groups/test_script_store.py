@@ -7,7 +7,8 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from keepstep.worker.groups.script_store import ScriptStore
+from keepstep.patching.patches import Patches
+from keepstep.worker.groups.script_store import ScriptStore, patch_prefix_store
 
 
 def test_every_method_of_pytorchs_store_is_forwarded():
@@ -22,3 +23,14 @@ def test_clone_that_only_cpp_holds_still_works():
     gc.collect()
     clone.set("key", "1")
     assert (real.get("own/key"), clone.num_keys(), clone.delete_key("key")) == (b"1", 1, True)
+
+
+def test_prefix_store_around_another_store_keeps_its_queues():
+    real = dist.HashStore()
+    patches = Patches()
+    patch_prefix_store(patches)
+    try:
+        dist.PrefixStore("own", real).queue_push("work", "1")
+    finally:
+        patches.remove()
+    assert real.queue_len("own/work") == 1
