@@ -58,7 +58,7 @@ PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites 
 # SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
-SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25
+SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26
 SHARE_1 := test-recovery test-compat PART=1/2
 SHARE_2 := test-recovery test-compat PART=2/2
 SHARE_3 := test-cluster test-operations test-chaos
@@ -77,13 +77,14 @@ SHARE_15 := test-cuda PART=3/6
 SHARE_16 := test-cuda PART=4/6
 SHARE_17 := test-cuda PART=5/6
 SHARE_18 := test-cuda PART=6/6
-SHARE_19 := test-schedulers test-slow
+SHARE_19 := test-schedulers
 SHARE_20 := test-wheel
 SHARE_21 := test-python-3.12
 SHARE_22 := test-python-3.13 test-python-3.14
 SHARE_23 := test-suites
 SHARE_24 := test-newer-slurm
 SHARE_25 := test-nfs
+SHARE_26 := test-slow
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
