@@ -96,7 +96,7 @@ class SetupRecorder:
         # Imports look up tens of thousands of installed files.
         if path.startswith(("/proc/", "/sys/", *library_folders())) and "/.." not in path:
             return []
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or not _can_name_a_file(path):
             return []
         if mode.chosen() == MODEL_AWARE:
             for listener in self._listeners:
@@ -156,6 +156,14 @@ class SetupRecorder:
         for listener, folder in self._recipients(path, kwargs.get("dir_fd")):
             listener.made_directory(folder)
         original(path, *args, **kwargs)
+
+
+def _can_name_a_file(path: str) -> bool:
+    """Python rejects any other path with ValueError. The script may expect that, but a listener's later calls do not."""
+    try:
+        return b"\0" not in os.fsencode(path)
+    except UnicodeEncodeError:
+        return False
 
 
 @functools.cache
