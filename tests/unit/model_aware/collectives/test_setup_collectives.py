@@ -14,9 +14,13 @@ from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.worker.groups.work import DoneWork
 
 
-@pytest.mark.parametrize("temporary_length", [30_000, 30])
-def test_a_temporary_that_only_the_backend_still_holds_is_not_reported(monkeypatch, temporary_length) -> None:
-    monkeypatch.setattr(replay_log, "MAX_ALL_FLOATS_BYTES", 0)
+@pytest.mark.parametrize(
+    ("temporary_length", "total_bytes"), [(30_000, replay_log.MAX_ALL_FLOATS_BYTES), (30, 0)]
+)
+def test_a_temporary_that_only_the_backend_still_holds_is_not_reported(
+    monkeypatch, temporary_length, total_bytes
+) -> None:
+    monkeypatch.setattr(replay_log, "MAX_ALL_FLOATS_BYTES", total_bytes)
     held = []
 
     def broadcast(tensors: list[torch.Tensor], options: object) -> DoneWork:
