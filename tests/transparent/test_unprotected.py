@@ -44,6 +44,24 @@ def test_shards_that_were_never_protected_are_not_taken_for_corrupt_replicas(tmp
         assert_no_bookkeeping(costs)
 
 
+@pytest.mark.parametrize(
+    "function",
+    [
+        "sandbox.recorder._open_for_writing",
+        "journal.service._open_for_appending",
+        "capture.RouteTracker.record",
+    ],
+)
+def test_bug_at_the_first_commit_point_ends_only_protection(tmp_path, function):
+    arguments = ("bug", "--broken", f"keepstep.transparent.{function}", "--step", "0")
+    outcome = check(
+        tmp_path, JobDescription("loses_protection.py", arguments, spares=0, volatile=["costs-*"]), []
+    )
+    assert "could not capture the script's state (LookupError: a bug)" in outcome.console, outcome.describe()
+    for costs in step_costs(outcome):
+        assert_no_bookkeeping(costs)
+
+
 def test_rank_that_hangs_ends_the_job(tmp_path):
     outcome = run_protected(tmp_path, job_with("--then", "hang", options=SHORT_HANG_TIMEOUT))
     assert outcome.exit_code == 1 and "worker 0 is considered failed" in outcome.console, outcome.describe()

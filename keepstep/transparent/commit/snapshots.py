@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import traceback
 
 from keepstep.core.types import Lineage
 from keepstep.core.worker.commit import backs_off, may_skip_capture
@@ -20,7 +19,7 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
-from keepstep.transparent.unprotected import release_all
+from keepstep.transparent.unprotected import end_protection_after, release_all
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session
@@ -30,7 +29,6 @@ HISTORY = (
     "warning: the script keeps {1:,} tensors from earlier steps, as in {0}. Each snapshot checks all of them, so "
     "steps get slower. Keep numbers from item(), or a running sum."
 )
-INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
 _FAILING_RANKS = "failing-ranks"
 
 
@@ -123,8 +121,7 @@ class RankSnapshots:
             record, problems = self._build_record(point, step, device_wait)
         except Exception as error:  # protection may fail; training must not
             device_wait.finish_within_capture()  # a failed GPU is no fault of the capture
-            session.log(traceback.format_exc())
-            session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
+            end_protection_after(error, session)
             return None
         if not self._checks.check_capture(problems, step):
             return None

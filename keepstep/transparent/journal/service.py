@@ -23,6 +23,7 @@ from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
+from keepstep.transparent.unprotected import end_protection_after
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
@@ -95,9 +96,7 @@ class FileJournal:
     def end_segment(self) -> None:
         """Call at the commit point or the end of the script, before the barrier. The journal stays stored."""
         if (interceptor := self._interceptor) is None:
-            # The first commit point. The patches change now, before the census looks at the libraries' globals.
-            sandbox.record_first_commit()
-            self._start(input_recorder.encoded())
+            self._end_setup()
             return
         interceptor.end_segment()
         interceptor.end_replay()
@@ -122,6 +121,16 @@ class FileJournal:
             self._interceptor.uninstall()
             if self._resumed:
                 self._interceptor.keep_forgiving()
+
+    def _end_setup(self) -> None:
+        """Change the patches at the first commit point, before the census looks at the libraries' globals."""
+        if self._session.checks.disabled:
+            return
+        try:
+            sandbox.record_first_commit()
+            self._start(input_recorder.encoded())
+        except Exception as error:  # protection may fail; training must not
+            end_protection_after(error, self._session)
 
     def _start(self, inputs: bytes) -> interception.Interceptor:
         interceptor = self._interceptor = interception.install()

@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -18,7 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 parser = argparse.ArgumentParser()
-parser.add_argument("reason", choices=["symmetric-memory", "graph"])
+parser.add_argument("reason", choices=["symmetric-memory", "graph", "bug"])
+parser.add_argument("--broken", help="for a bug, the function of Keepstep that raises on rank 1")
 parser.add_argument("--device", default="cpu")
 parser.add_argument("--sharded", action="store_true")
 parser.add_argument("--then", choices=["hang", "exit", "more-steps"], help="what rank 0 does later")
@@ -44,6 +46,9 @@ def end_protection():
     if options.reason == "graph":
         with torch.cuda.graph(torch.cuda.CUDAGraph()):
             dist.all_reduce(torch.ones(1, device="cuda"))
+    elif options.reason == "bug":
+        if rank == 1 and "KEEPSTEP_RUN_DIR" in os.environ:
+            mock.patch(options.broken, side_effect=LookupError("a bug")).start()
     elif rank == 1:
         with contextlib.suppress(RuntimeError):  # a CPU has none
             _symmetric_memory.empty(1, device="cpu")
