@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from keepstep.errors import KeepstepError
 
+if TYPE_CHECKING:
+    from keepstep.worker.session.session import Session
+
 RECORD_CHECK = "record"  # the rank has stored all that a replacement needs of it
 REPLICA_CHECK = "replica"  # a replica or mirror holds the rank's state; without one, it can still be migrated
+_INTERNAL_ERROR = "Keepstep could not capture the script's state ({error}). Please report this."
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,3 +59,10 @@ def list_reasons(reasons: Sequence[Problem | str], limit: int) -> str:
     """Join the first `limit` reasons, and count the others."""
     more = f" (and {len(reasons) - limit} more)" if len(reasons) > limit else ""
     return "; ".join(map(str, reasons[:limit])) + more
+
+
+def end_protection_after(error: Exception, session: Session) -> None:
+    """Log an unexpected error in recording the script's state, and let the job train on without protection."""
+    session.log("".join(traceback.format_exception(error)))
+    reason = _INTERNAL_ERROR.format(error=f"{type(error).__name__}: {error}")
+    session.checks.disable(reason, session.machine.step_count)

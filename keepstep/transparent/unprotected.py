@@ -24,7 +24,6 @@ from keepstep.worker.session.store_errors import StoreErrorGuard
 
 _REASON_KEY = "unprotected/reason"
 _RANKS_KEY = "unprotected/ranks"
-_INTERNAL_ERROR = "Keepstep could not capture the script's state ({error}). Please report this."
 _UNKNOWN_REASON = "another rank cannot be protected"
 
 
@@ -73,13 +72,6 @@ class ProtectionEnd:
                 if store.check([_REASON_KEY]):
                     reason = store.get(_REASON_KEY).decode(errors="replace")
         session.checks.disable(reason, session.machine.step_count)
-
-
-def end_protection_after(error: Exception, session: Session) -> None:
-    """Log an unexpected error in recording the script's state, and let the job train on without protection."""
-    session.log("".join(traceback.format_exception(error)))
-    reason = _INTERNAL_ERROR.format(error=f"{type(error).__name__}: {error}")
-    session.checks.disable(reason, session.machine.step_count)
 
 
 def release_all(*releases: Callable[[], object]) -> None:

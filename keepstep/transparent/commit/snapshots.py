@@ -16,10 +16,10 @@ from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.problems import RECORD_CHECK, Problem
+from keepstep.transparent.problems import RECORD_CHECK, Problem, end_protection_after
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
-from keepstep.transparent.unprotected import end_protection_after, release_all
+from keepstep.transparent.unprotected import release_all
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.process import overhead
 from keepstep.worker.session.session import Session

@@ -18,12 +18,12 @@ from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, 
 from keepstep.transparent.journal.outputs import live_file_handlers, output_tracker
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.journal.written_inputs import WrittenInputs
+from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.process import launch
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.inputs.service import process_inputs
-from keepstep.transparent.unprotected import end_protection_after
 from keepstep.worker.process.heap import tracked_objects
 from keepstep.worker.process.inputs import input_recorder
 from keepstep.worker.session.recovery.recovery_steps import report_assumed, report_inexact
