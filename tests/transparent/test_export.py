@@ -67,3 +67,13 @@ def check_averages(folder: Path, layout: str, device: str) -> None:
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_averages_are_exported_under_the_names_of_their_variables(tmp_path: Path, layout: str) -> None:
     check_averages(tmp_path, layout, "cpu")
+
+
+def test_survivor_saves_while_its_script_frees_a_gradient(tmp_path: Path) -> None:
+    job = without_replacements(JobDescription("clearing_gradients.py", checkpoints=tmp_path / "checkpoints"))
+    run = run_protected(tmp_path / "run", job, [Kill(ranks=(1,), at="clearing", by=0)])
+    assert "saved step 5" in run.console, run.describe()
+    output = tmp_path / "export"
+    output.mkdir()
+    SafetensorsExport(newest(job), with_optimizers=False).write(output, lambda _: None)
+    assert [file.name for file in output.iterdir()] == ["model.safetensors"]  # gradients are no weights

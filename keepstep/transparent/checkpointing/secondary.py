@@ -34,9 +34,7 @@ def secondary_weights(
         search = WeightSearch()
         training = threading.main_thread()
         assert training.ident is not None
-        search.search_thread(
-            training.ident, _own_variables if threading.current_thread() is training else _variables
-        )
+        search.search_thread(training.ident, _variables if _may_script_run() else _own_variables)
         notes.is_search_complete = search.is_complete
         roots = models.roots()
         found += _of_modules(search, roots, named, history, notes)
@@ -60,6 +58,11 @@ def secondary_weights(
         tensor = blocks.get(_block_id(entry), entry.tensor) if entry.position else entry.tensor
         exportable.append(NamedTensor(tensor, entry.paths, entry.position, is_secondary=True))
     return exportable
+
+
+def _may_script_run() -> bool:
+    """Return whether the script may run during the search, as it does in an emergency save."""
+    return threading.current_thread() is not threading.main_thread()
 
 
 def _block_id(entry: NamedTensor) -> object:
@@ -100,11 +103,19 @@ def _of_collections(
     weights = [tensor for root in roots for _, tensor in module_paths("", root)]
     weights += [entry.tensor for entry in named if entry.paths[0][1] == "params"]
     originals = [*weights, *(entry.tensor for entry in named)]
-    gradients = [tensor.grad for tensor in originals if tensor.is_leaf and tensor.grad is not None]
-    known = set(map(storage_id, [*originals, *gradients]))
+    known = set(map(storage_id, originals))
+    # PyTorch releases the GIL while it frees a gradient, and `.grad` points at the dying tensor until then.
+    # So reading `.grad` beside a script that calls `zero_grad()` corrupts the heap.
+    if not _may_script_run():
+        gradients = [tensor.grad for tensor in originals if tensor.is_leaf and tensor.grad is not None]
+        known.update(map(storage_id, gradients))
 
     def is_new(tensor: Tensor) -> bool:
-        return storage_id(tensor) not in known and not history.belongs_to_optimizer(tensor)
+        return (
+            storage_id(tensor) not in known
+            and not history.belongs_to_optimizer(tensor)
+            and not history.is_gradient(tensor)
+        )
 
     for path, tensors in search.copies_of(weights).items():
         if any(is_new(tensor) and history.may_have_changed(tensor) for tensor in tensors.values()):

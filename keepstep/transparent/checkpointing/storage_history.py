@@ -27,10 +27,17 @@ class StorageHistory:
     def __init__(self, tensors: TensorState, tensor_pages: Sequence[bytes]) -> None:
         self._slot_of = tensors.capture.slot_of
         self._layout = tensors.layout
-        self._rows = pages.decode(tensor_pages).rows
+        decoded = pages.decode(tensor_pages)
+        self._rows = decoded.rows
+        self._gradient_slots = {slot for _, slot, *_ in decoded.header["gradients"]}
 
     def belongs_to_optimizer(self, tensor: Tensor) -> bool:
         return self._layout is not None and storage_id(tensor) in self._layout.by_storage
+
+    def is_gradient(self, tensor: Tensor) -> bool:
+        """Return whether the snapshot holds the tensor's storage as that of a parameter's gradient."""
+        local = local_tensor(tensor)
+        return has_storage(local) and self._slot_of(local.untyped_storage()) in self._gradient_slots
 
     def has_committed_value(self, tensor: Tensor) -> bool:
         """Return whether a save gets the tensor as of the commit point, although the script has run on."""
