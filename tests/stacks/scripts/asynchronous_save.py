@@ -69,6 +69,8 @@ model = fully_shard(model) if args.sharded else torch.nn.parallel.DistributedDat
 optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 for step in range(args.steps):
     model(torch.randn(4, 8).to(args.device)).square().mean().backward()
+    if step % 12 == 10:
+        mark("reduced while writing")
     optimizer.step()
     optimizer.zero_grad()
     if step < args.first:
