@@ -54,6 +54,7 @@ NOT_DRILLED_HERE = {
     "averages.py": "only saves weights for an export",
     "cached.py": "drilled in test_caches.py",
     "changing.py": "has the loops of epochs.py and of the two trainers, for resumes",
+    "clearing_gradients.py": "stalls on purpose, for an emergency save",
     "clock_readings.py": "reads clocks on purpose",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
