@@ -50,6 +50,7 @@ def test_shards_that_were_never_protected_are_not_taken_for_corrupt_replicas(tmp
         "sandbox.recorder._open_for_writing",
         "journal.service._open_for_appending",
         "capture.RouteTracker.record",
+        "tensors.state_serving.StateServing.after_update",
     ],
 )
 def test_bug_at_the_first_commit_point_ends_only_protection(tmp_path, function):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import sys
-import traceback
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Concatenate, ParamSpec
@@ -13,6 +12,7 @@ import torch
 from torch.optim import Optimizer
 
 from keepstep.patching.pytorch import torch_patches
+from keepstep.transparent.problems import end_protection_after
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.heap_storages import HeapStorages
 from keepstep.transparent.tensors.optim import optimizers
@@ -68,10 +68,7 @@ def _never_raises(
         try:
             method(self, *args, **kwargs)
         except Exception as error:
-            session = self._session
-            session.log(traceback.format_exc())
-            reason = f"Keepstep could not keep the optimizer's tensors ({type(error).__name__}: {error})"
-            session.checks.disable(reason, session.machine.step_count)
+            end_protection_after(error, self._session)
             self.stop()
 
     return guarded
