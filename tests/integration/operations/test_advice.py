@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from keepstep.errors import KeepstepError
+from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import environment, keepstep
 from tests.integration.slurm import missing, slurm
 from tests.support.advice import SCRIPT, advised
@@ -76,7 +77,11 @@ def job(tmp_path: Path) -> Iterator[AdvisedJob]:
         yield job
     finally:
         launchers = [psutil.Process(launcher.pid) for launcher in job.launchers if launcher.poll() is None]
-        cut_power([*launchers, *(child for parent in launchers for child in parent.children(recursive=True))])
+        descendants = [child for parent in launchers for child in parent.children(recursive=True)]
+        cut_power([*launchers, *descendants])
+        # Preforked workers are no descendants, and those of `keepstep agent` train on without it.
+        for run_dir in tmp_path.glob("keepstep-runs/*"):
+            cut_power(workers_of(run_dir).values())
         job.exit_codes()
 
 
