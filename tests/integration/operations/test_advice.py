@@ -79,7 +79,8 @@ def job(tmp_path: Path) -> Iterator[AdvisedJob]:
         launchers = [psutil.Process(launcher.pid) for launcher in job.launchers if launcher.poll() is None]
         descendants = [child for parent in launchers for child in parent.children(recursive=True)]
         cut_power([*launchers, *descendants])
-        # Preforked workers are no descendants, and those of `keepstep agent` train on without it.
+        # Workers come from the tests' prefork server, so they are not among the descendants.
+        # Those of `keepstep agent` keep training after their agent has died.
         for run_dir in tmp_path.glob("keepstep-runs/*"):
             cut_power(workers_of(run_dir).values())
         job.exit_codes()
