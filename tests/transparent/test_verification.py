@@ -54,9 +54,9 @@ def test_state_that_processes_represent_differently_passes_drills_in_a_row(tmp_p
 
 
 def test_native_state_fails_the_drill_and_training_continues(tmp_path):
-    outcome = run_protected(
-        tmp_path, JobDescription("drill_results.py", ["noise"], options=STRICT), [Drills(), Kill()]
-    )
+    # A rank that dies before its backward pass leaves no loss to compare.
+    plan = [Drills(), Kill(at="backward")]
+    outcome = run_protected(tmp_path, JobDescription("drill_results.py", ["noise"], options=STRICT), plan)
 
     assert outcome.exit_code == 0, outcome.describe()
     assert results(outcome) == [(0, "steps_differ"), (1, "steps_differ")]

@@ -13,6 +13,7 @@ import sys
 
 import torch
 import torch.distributed as dist
+from marks import mark
 
 CASE, STEPS = sys.argv[1], 40
 
@@ -35,6 +36,7 @@ for step in range(STEPS):
     loss = model(data[step]).square().mean() * (1 + draw() / 1000 if CASE == "noise" else 1)
     tally += draw() if CASE == "tally" else 0
     loss.backward()
+    mark("backward")
     optimizer.step()
     optimizer.zero_grad()
     print(loss.item())
