@@ -12,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.client.job import status_of
+from keepstep.core.policy.rules import PROBATION_S
+from keepstep.core.state.scheduling.migrations import POLICY
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.healthy.disturbances import NOTICE_STEPS, disturb
 from tests.chaos.campaign.healthy.plan import UNTIL_REPLACED, Disturbance, HealthyJobPlan
@@ -106,6 +108,7 @@ class HealthyCampaign:
         """Wait until the job has validated, saved and begun another epoch, and lacks nothing."""
         target = max(self._steps()) + STEPS_PER_EPOCH + 1
         self._site.until(lambda: min(self._steps()) >= target, f"step {target}")
+        self._wait_for_probation()
         reason = None
 
         def is_whole() -> bool:
@@ -118,6 +121,19 @@ class HealthyCampaign:
         except AssertionError as error:
             error.add_note(f"at the last check, {reason}")
             raise
+
+    def _wait_for_probation(self) -> None:
+        """Wait until the policy has canceled the migrations that lack a spare or, without protection, a snapshot.
+
+        A rank with unequal work looks like one on a slow GPU. Its migration stays requested until the probation ends.
+        """
+        site = self._site
+        if self._plan.spares and self._plan.protected:
+            return
+        if requested := [move for move in site.status()["moves"] if move["by"] == POLICY]:
+            self._totals["needless migration requests"] += len(requested)
+            self._log(f"  waiting up to {PROBATION_S:g} s for the probation after {requested[0]['reason']}")
+            site.until(lambda: not site.status()["moves"], "the probation's end", PROBATION_S + LIMIT_S)
 
     def _wait_for_exit(self) -> None:
         site = self._site

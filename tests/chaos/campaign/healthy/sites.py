@@ -81,11 +81,11 @@ class HealthySite(ABC):
 
         return self.until(find, f"the process of rank {rank}")
 
-    def until(self, reached: Callable[[], Any], what: str, **options: Any) -> Any:
+    def until(self, reached: Callable[[], Any], what: str, limit_s: float = LIMIT_S, **options: Any) -> Any:
         """Call `wait_until`, but fail as soon as a part of the job has ended."""
         return wait_until(
             reached,
-            LIMIT_S,
+            limit_s,
             what,
             poll_s=POLL_S,
             ended=lambda: any(code is not None for code in self.exit_codes()),
