@@ -48,6 +48,8 @@ def follow_migrations(job: Job, before: Mapping[int, int | None], limit_s: float
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
             text = _STAGE_MESSAGES[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
+            if move["stage"] == "lending" and move["waits"]:
+                text += f"; waiting for {move['waits']}"
             if printed.get(rank) != text:
                 printed[rank] = text
                 echo(f"{time.monotonic() - began_s:7.2f} s  rank {rank}: {text}")

@@ -12,7 +12,6 @@ from keepstep.errors import KeepstepError
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
 
-RECORD_CHECK = "record"  # the rank has stored all that a replacement needs of it
 REPLICA_CHECK = "replica"  # a replica or mirror holds the rank's state; without one, it can still be migrated
 _INTERNAL_ERROR = "Keepstep could not capture the script's state ({error}). Please report this."
 

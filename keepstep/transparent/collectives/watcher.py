@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from keepstep.core.events import ScriptFailed
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.core.process_status import RANKS_MISSING
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
 from keepstep.transparent.collectives.connections.alignment import (
@@ -22,7 +23,6 @@ from keepstep.transparent.collectives.connections.timeouts import (
 )
 from keepstep.transparent.collectives.issuer import Issuer
 from keepstep.transparent.collectives.operations.log import FULL
-from keepstep.transparent.problems import RECORD_CHECK
 from keepstep.wire.memory.flight_recorder import group_label
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process.cuda_graphs import tolerate_graph_capture

@@ -26,6 +26,7 @@ import time
 from torch.optim import Optimizer
 
 from keepstep import gpu_waits
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.commit import CommitEvent, RankCondition, next_condition
 from keepstep.core.worker.events import BlockEnded, StateAdopted
@@ -44,7 +45,6 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.external import takeovers
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.problems import RECORD_CHECK
 from keepstep.transparent.process.executor_tasks import tasks
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem, list_reasons
+from keepstep.transparent.problems import REPLICA_CHECK, Problem, list_reasons
 from keepstep.transparent.tensors import Alone, NoReplica, TensorState, Unshared
 from keepstep.transparent.tensors.findings import ReplicasUnknown
 from keepstep.transparent.tensors.optim import traits

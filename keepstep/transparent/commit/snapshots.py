@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.core.types import Lineage
 from keepstep.core.worker.commit import backs_off, may_skip_capture
 from keepstep.transparent import library_limits
@@ -16,7 +17,7 @@ from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
-from keepstep.transparent.problems import RECORD_CHECK, Problem, end_protection_after
+from keepstep.transparent.problems import Problem, end_protection_after
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.unprotected import release_all

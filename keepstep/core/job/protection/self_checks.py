@@ -21,6 +21,7 @@ from keepstep.core.state.launch import STEPS_UNKNOWN
 from keepstep.core.text import counted
 
 STARTUP = "start-up"  # fails if a worker cannot be protected at all; see `keepstep.core.job.launch.fallback`
+RECORD_CHECK = "record"  # the rank has stored all that a replacement needs of it
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat

@@ -22,7 +22,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.job.protection.placement import group_of, target_for, vacancies
-from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, why_check_fails
+from keepstep.core.job.protection.self_checks import LOOP, RECORD_CHECK, SCRIPT, why_check_fails
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.node_groups import (
     OpenSlot,
@@ -208,7 +208,7 @@ def end_drain(state: JobState, node: str, now_s: float, *, repeats_self_tests: b
 
 
 def end_probation(state: JobState, place: SlotOrNode, now_s: float) -> None:
-    """Return a place to service if it is on probation. A rank that still has no place to migrate to stays."""
+    """Return a place to service if it is on probation. A rank whose target is not preparing yet stays."""
     if place not in state.spare_pool.probations.current:
         return
     node, slot = place
@@ -219,7 +219,9 @@ def end_probation(state: JobState, place: SlotOrNode, now_s: float) -> None:
     units = {
         move.unit
         for move in moves
-        if move.target is None and _slot_of_source(state, move) == place and _is_for_symptom(state, move)
+        if (move.target is None or move.stage is MigrationStage.LENDING)
+        and _slot_of_source(state, move) == place
+        and _is_for_symptom(state, move)
     }
     units -= {move.unit for move in moves if _slot_of_source(state, move) in state.members.quarantined}
     clear_probation(state, place)
@@ -307,6 +309,7 @@ def source_ready(state: JobState, event: MigrationSourceReady) -> None:
             event.target,
         ) and move.stage is MigrationStage.LENDING:
             move.stage, move.address, move.prepared = MigrationStage.PREPARING, event.address, event.target
+            move.waits = ""
             state.actions.append(
                 Prepare(worker=event.target, rank=move.rank, source=move.source, address=event.address)
             )
@@ -506,6 +509,16 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
             f"{move.source}"
         )
         state.actions.append(ServeMigration(worker=move.source, target=target.number))
+    if move.stage is MigrationStage.LENDING and state.transparent:
+        _report_missing_snapshot(state, move)
+
+
+def _report_missing_snapshot(state: JobState, move: Migration) -> None:
+    """Say once why a source does not answer. It does so only when it has a snapshot for the target's warm-up."""
+    reason = state.protection.self_checks.get(move.source, {}).get(RECORD_CHECK)
+    if reason is not None and not move.waits:
+        move.waits = f"a snapshot of the rank ({reason.rstrip('.')})"
+        state.log(f"rank {move.rank}: migration is waiting for {move.waits}", "warning")
 
 
 def _usable(state: JobState, target: Worker) -> bool:

@@ -9,9 +9,10 @@ from keepstep.core.events import (
     RecoveryInexact,
     SelfCheckFailed,
 )
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.core.worker.commit import RankCondition
 from keepstep.transparent.commit.self_checks import COMMUNICATES_LATE, FIRST_COMMUNICATION
-from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
+from keepstep.transparent.problems import REPLICA_CHECK, Problem
 from keepstep.transparent.tensors import findings
 from keepstep.transparent.tensors.optim import traits
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS

@@ -12,6 +12,7 @@ from keepstep.core.actions import (
     Announce,
     EndJob,
     KillWorker,
+    Log,
     Persist,
     Prepare,
     ServeMigration,
@@ -254,6 +255,31 @@ def test_transparent_target_of_a_canceled_migration_is_not_kept_as_a_spare() -> 
     target = prepare(job, 1).worker
     actions = job.send(SelfCheckFailed(worker=0, check="script", reason="uneven steps", step=6))
     assert [kill.worker for kill in of(KillWorker, actions)] == [target]
+
+
+@pytest.mark.parametrize("fails_first", [False, True])
+def test_migration_says_that_its_source_has_no_snapshot(fails_first: bool) -> None:
+    job = transparent_job()
+    events = [
+        MigrationRequested(rank=1),
+        SelfCheckFailed(worker=1, check="record", reason="no space", step=6),
+    ]
+    for event in reversed(events) if fails_first else events:
+        job.send(event)
+    job.advance_time(100.0)
+    move = job.machine.state.moves.by_rank[1]
+    assert move.waits == "a snapshot of the rank (no space)"
+    assert sum("waiting for a snapshot" in line.text for line in of(Log, job.past)) == 1
+    assert of(Prepare, job.send(MigrationSourceReady(worker=1, target=move.target, address="")))
+    assert not move.waits
+
+
+@pytest.mark.parametrize(("worker", "check"), [(0, "record"), (1, "replica")])
+def test_migration_does_not_wait_for_other_checks(worker: int, check: str) -> None:
+    job = transparent_job()
+    job.send(SelfCheckFailed(worker=worker, check=check, reason="no space", step=6))
+    job.send(MigrationRequested(rank=1))
+    assert not job.machine.state.moves.by_rank[1].waits
 
 
 def test_migration_without_a_spare_starts_a_worker() -> None:

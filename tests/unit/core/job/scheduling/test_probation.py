@@ -159,6 +159,21 @@ def test_migration_without_a_target_outlasts_its_symptom_only_for_a_fault(signal
     assert bool(of(ExcludeMachine, job.past)) == has_fault
 
 
+@pytest.mark.parametrize("has_fault", [False, True])
+def test_migration_whose_source_never_answers_outlasts_its_symptom_only_for_a_fault(has_fault):
+    """In transparent mode, a source answers only once it has a snapshot."""
+    job = running()
+    for _ in range(8):
+        job.advance_time(5)
+        job.send(SLOW)
+    assert job.machine.state.moves.targets()
+    if has_fault:
+        job.send(xid("b", 74))
+    job.advance_time(PROBATION_S + 1)
+    assert bool(job.machine.state.moves.targets()) == has_fault
+    assert not of(KillWorker, job.past)
+
+
 def test_rank_returns_to_a_really_slow_gpu_only_a_few_times_a_week():
     job = gpu_cluster({"s": 1}, policy=Policy(moves_per_rank_per_hour=100))
     while job.now_s < 7 * 86_400:
