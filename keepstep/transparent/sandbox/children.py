@@ -150,6 +150,7 @@ class _Starter:
         release = tuple(int(part) for part in os.uname().release.partition("-")[0].split(".")[:2])
         if syscalls.ARCHITECTURE is None or release < _MIN_KERNEL:
             raise OSError("it needs Linux 5.9 on x86-64 or AArch64")
+        _load_unwinder()
         self._view, self._patches = view, patches
         self._tasks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         _thread.start_new_thread(self._work, ())
@@ -212,6 +213,16 @@ class _Starter:
             result, code = 0, getattr(error, "errno", None) or errno.EIO
         response = struct.pack("QqiI", identifier, result or 0, -code, _CONTINUE if result is None else 0)
         fcntl.ioctl(listener, _SEND, bytearray(response))
+
+
+def _load_unwinder() -> None:
+    """Load the library that glibc would load in the first `pthread_exit`.
+
+    Python ends a thread that way during finalization. A filtered thread would then wait forever for an answer to its
+    `open`, and hold the dynamic linker's lock, which the process needs to exit.
+    """
+    with contextlib.suppress(OSError):  # other C libraries do not need it
+        ctypes.CDLL("libgcc_s.so.1")
 
 
 def _install_filter(intercepted: _Intercepted) -> int:

@@ -175,3 +175,24 @@ def test_scripts_wrapper_of_a_patched_function_stays(site):
         os.mkdir("made")
     """)
     assert list(site.files()) == ["made.d"]
+
+
+def test_process_exits_although_a_program_ends_during_its_finalization(site):
+    """The filtered thread then calls pthread_exit, when no thread can answer its system calls any more."""
+    site.run(r"""
+        import signal
+        signal.alarm(30)  # ends a deadlock
+        started, resume = os.pipe(), os.pipe()
+        os.dup2(started[1], 8)
+        os.dup2(resume[0], 9)
+        sandbox.enter()
+        threading.Thread(target=os.system, args=("echo >&8; read line <&9",), daemon=True).start()
+        os.read(started[0], 1)
+
+        class Finalizer:
+            def __del__(self, write=os.write, descriptor=resume[1], sleep=time.sleep):
+                write(descriptor, b"\n")
+                sleep(0.5)
+
+        sys.modules["finalizer"] = Finalizer()
+    """)
