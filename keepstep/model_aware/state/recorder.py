@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from keepstep.core.job.protection.self_checks import RECORD_CHECK
 from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.bindings import Bindings, unbind
@@ -333,7 +334,7 @@ class StateRecorder:
             text = _too_large(size_bytes, self._largest())
             if step <= STRICT_STEPS:
                 raise UsageError(text)
-            self._checks.failed("record", text, step)
+            self._checks.failed(RECORD_CHECK, text, step)
             return
         try:
             if self._chunks:
@@ -342,7 +343,9 @@ class StateRecorder:
                 self.on_record(kind, step, lineage, payload)  # overlaps the shared-memory write
             self._page.write_record(kind, step, lineage, payload)
         except OSError as error:  # out of shared memory: training continues with this rank unprotected
-            self._checks.failed("record", f"its state record for step {step} cannot be stored: {error}", step)
+            self._checks.failed(
+                RECORD_CHECK, f"its state record for step {step} cannot be stored: {error}", step
+            )
             return
         finally:
             self._chunk_writer.prune()
@@ -351,7 +354,7 @@ class StateRecorder:
         self._page.count_record(size_bytes)
         self._written_key = (step, lineage)
         if self._checks.failing:
-            self._checks.held("record")
+            self._checks.held(RECORD_CHECK)
 
     def _largest(self) -> str:
         buffers = self._protected.buffers()

@@ -208,7 +208,10 @@ def end_drain(state: JobState, node: str, now_s: float, *, repeats_self_tests: b
 
 
 def end_probation(state: JobState, place: SlotOrNode, now_s: float) -> None:
-    """Return a place to service if it is on probation. A rank whose target is not preparing yet stays."""
+    """Return a place to service if it is on probation.
+
+    A migration that its symptom has caused is canceled if it still waits for a target, or for the source's answer.
+    """
     if place not in state.spare_pool.probations.current:
         return
     node, slot = place
@@ -514,11 +517,17 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
 
 
 def _report_missing_snapshot(state: JobState, move: Migration) -> None:
-    """Say once why a source does not answer. It does so only when it has a snapshot for the target's warm-up."""
+    """Report once that the source has no snapshot. The target needs one for its warm-up."""
     reason = state.protection.self_checks.get(move.source, {}).get(RECORD_CHECK)
     if reason is not None and not move.waits:
-        move.waits = f"a snapshot of the rank ({reason.rstrip('.')})"
-        state.log(f"rank {move.rank}: migration is waiting for {move.waits}", "warning")
+        _report_wait(state, move, f"a snapshot of the rank ({reason.rstrip('.')})", is_blocked=True)
+
+
+def _report_wait(state: JobState, move: Migration, waits: str, *, is_blocked: bool) -> None:
+    """Record what the migration waits for, and log it if that has changed."""
+    if waits != move.waits:
+        move.waits = waits
+        state.log(f"rank {move.rank}: migration is waiting for {waits}", "warning" if is_blocked else "info")
 
 
 def _usable(state: JobState, target: Worker) -> bool:
@@ -594,12 +603,7 @@ def _find_target(state: JobState, move: Migration, now_s: float) -> None:
         waits = machine
     elif move.target is not None:
         waits = f"worker {move.target} to start"
-    if waits != move.waits:
-        move.waits = waits
-        state.log(
-            f"rank {move.rank}: migration is waiting for {waits}",
-            "info" if move.target is not None else "warning",
-        )
+    _report_wait(state, move, waits, is_blocked=move.target is None)
 
 
 def _nodes_to_avoid(state: JobState, move: Migration) -> set[str]:

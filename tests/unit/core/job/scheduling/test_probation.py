@@ -56,11 +56,15 @@ def running(nodes="abs", **config):
     return cluster(dict.fromkeys(nodes, 1), world_size=2, shards="xx", exclusions_dir="record", **config)
 
 
-def show(job, signal, seconds=40):
-    """Repeat a signal, and return the layout that results."""
+def repeat(job, signal, seconds=40):
     for _ in range(int(seconds / 5)):
         job.advance_time(5)
         job.send(signal)
+
+
+def show(job, signal, seconds=40):
+    """Repeat a signal, and return the layout that results."""
+    repeat(job, signal, seconds)
     return settle(job)
 
 
@@ -163,9 +167,7 @@ def test_migration_without_a_target_outlasts_its_symptom_only_for_a_fault(signal
 def test_migration_whose_source_never_answers_outlasts_its_symptom_only_for_a_fault(has_fault):
     """In transparent mode, a source answers only once it has a snapshot."""
     job = running()
-    for _ in range(8):
-        job.advance_time(5)
-        job.send(SLOW)
+    repeat(job, SLOW)
     assert job.machine.state.moves.targets()
     if has_fault:
         job.send(xid("b", 74))
