@@ -26,7 +26,8 @@ from tests.integration.agent.test_agent_lifetime import IDLE_WORKER, LAUNCHER, g
 
 pytestmark = pytest.mark.integration
 
-# Keeps running without its agent and reconnects, like the trainer. Worker 9 exits while the agent is down.
+# Keeps running without its agent and reconnects, like the trainer. Worker 9 finishes and exits
+# while the agent is down.
 RECONNECTING = """
 import os, time, worker_side
 from keepstep.wire.messages import Fetch, ReplayLogStored, Welcome
@@ -44,6 +45,7 @@ while True:
         while c.receive(): pass
     except OSError: pass
     if W == 9:
+        segment.finished_step = 7
         segment.exit_status = 5
         os._exit(5)
     while True:
@@ -134,6 +136,7 @@ def test_restarted_agent_adopts_live_workers_and_reads_dead_ones(node: Any, tmp_
             hello = await b.connected()
             assert hello.workers == (8, 11) and hello.pids == {8: pids[8], 11: pids[11]}
             assert hello.exited == {9: 5}, "only a normal exit leaves its status in shared memory"
+            assert hello.finished == (9,), "worker 10 was killed before it had finished"
             for number in (8, 11):
                 await n.event(WorkerIdle, worker=number, readiness="hot")
             # Rank 3's record is in the segment of a worker that the previous agent started.
