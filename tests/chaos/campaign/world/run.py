@@ -33,6 +33,9 @@ NOTICE_STEPS = 10  # the last step must be one that no rank has reached
 PREEMPTIONS = 2
 OUTAGE_S = 30.0
 REPAIR_S = 8.0  # what Keepstep gets to make its files again after a cleanup
+# Without Keepstep, a rank aborts if a gloo thread frees a tensor while the interpreter is finalizing.
+# The baseline is only needed for its weights, so a script that has returned exits without finalizing.
+BASELINE_PROGRAM = "import os, runpy; runpy.run_path('train.py', run_name='__main__'); os._exit(0)"
 
 
 class WorldCampaign:
@@ -278,7 +281,8 @@ def _torchrun(project: Project, last_step: int) -> None:
     # fmt: off
     command = [
         sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(RANKS),
-        "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1", "train.py",
+        "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1",
+        "--no-python", sys.executable, "-u", "-c", BASELINE_PROGRAM,
     ]
     # fmt: on
     console = project.folder / "torchrun.txt"
