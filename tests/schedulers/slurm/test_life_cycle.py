@@ -45,7 +45,8 @@ def test_lost_nodes_are_replenished_and_the_job_completes(
     kill_command(lab, "n1", "controller")
     job.wait_for(lambda: "the controller crashed: restarting it" in job.output(), "the controller's restart")
     job.train(5)
-    # These nodes share /dev/shm. If worker 0 finished first, a replacement node's agent could remove its records.
+    # These nodes share /dev/shm. If worker 0 exited before its agent is back,
+    # the agent of a replacement node could remove that worker's records.
     job.wait_for(lambda: "adopted workers 0" in job.output(), "the agent to find its worker")
     job.finish(baseline)
     assert job.field("Restarts") == "0"
