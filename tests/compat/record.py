@@ -17,6 +17,7 @@ import sysconfig
 import tarfile
 import tempfile
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.compat.checkpoints import JOBS
@@ -27,7 +28,6 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 TIMEOUT_S = 1800
 COMMIT_FILE = "commit.txt"
-EXCLUSIONS_FILE = "exclusions.tar.gz"
 RECORDS = ("interface.txt", "*.tar.gz", "resumed-*.json", COMMIT_FILE, OUTCOMES_FILE, TEMPLATES_FILE)
 PRIVATE_FILES = ("token*", "controller.json", "dashboard.port", "kernel.txt", "stacks.txt")
 # Arguments: the scratch directory, Python's prefix, its site-packages, its name, and then the command.
@@ -51,6 +51,40 @@ record = ExclusionRecord(Path("excluded-nodes"))
 record.write(replace(new_exclusion("faulty", "Xid 79", "example", manual=False), seen_down=True))
 record.write(new_exclusion("drained", "maintenance", "example", manual=True))
 """
+_WRITE_LEDGER_TAIL = """
+import os
+from pathlib import Path
+from keepstep.ledger import store
+store.MERGE_INTERVAL_S = 3600  # the writer ends before its first merge
+path = Path("unmerged/ledger.sqlite")
+path.parent.mkdir()
+with store.Ledger(path) as ledger:
+    ledger.append("note", {"text": "in the database"})
+ledger = store.Ledger(path)
+ledger.append("note", {"text": "in the tail"})
+ledger.append_all([("note", {"text": "with another"}), ("note", {"text": "in one transaction"})])
+os._exit(0)
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredSample:
+    """Files that no recorded job leaves, and the program with which a release writes them into `folder`."""
+
+    archive: str
+    since: list[int]
+    program: str
+    folder: str
+
+
+SAMPLES = (
+    StoredSample(
+        archive="exclusions.tar.gz", since=[0, 5, 0], program=_WRITE_EXCLUSIONS, folder="excluded-nodes"
+    ),
+    StoredSample(
+        archive="ledger-tail.tar.gz", since=[0, 6, 0], program=_WRITE_LEDGER_TAIL, folder="unmerged"
+    ),
+)
 
 
 def version_of(release: Path) -> list[int]:
@@ -79,9 +113,10 @@ def record(commit: str, release: Path, scratch: Path) -> None:
     inputs = list(work.iterdir())
     if is_new:
         _record_jobs(scratch, work)
-    if version_of(release) >= [0, 5, 0] and not (work / EXCLUSIONS_FILE).exists():
-        subprocess.run(_python(scratch, "-c", _WRITE_EXCLUSIONS), check=True, timeout=TIMEOUT_S)
-        pack(work / EXCLUSIONS_FILE, ["excluded-nodes"], private=[])
+    for sample in SAMPLES:
+        if version_of(release) >= sample.since and not (work / sample.archive).exists():
+            subprocess.run(_python(scratch, "-c", sample.program), check=True, timeout=TIMEOUT_S)
+            pack(work / sample.archive, [sample.folder], private=[])
     _run(scratch, "/srv/command_lines.py")
     (work / COMMIT_FILE).write_text(f"{commit}\n")
     release.mkdir(exist_ok=True)

@@ -3,38 +3,26 @@
 from __future__ import annotations
 
 import json
-import secrets
 import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
 from keepstep.controller import verify_ledger
 from keepstep.ledger.exclusions import ExclusionRecord
+from keepstep.ledger.store import Ledger, LedgerReader
 from tests.compat import interface
 from tests.compat.interface import cli
-from tests.compat.record import releases
-from tests.support.step_reports import read_reports
-from tests.support.waiting import wait_until
+from tests.compat.released import RELEASES, assert_nothing_removed
 
-RELEASES = [folder.name for folder in releases()]
-since_0_2_0 = pytest.mark.parametrize("_in_a_copy", RELEASES[1:], indirect=True)
+pytestmark = pytest.mark.usefixtures("in_a_copy")
 
 
-@pytest.fixture(autouse=True, params=RELEASES)
-def _in_a_copy(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(interface.unpack(request.param, tmp_path / "job"))
-
-
-def assert_nothing_removed(section: str, current: Iterable[str]) -> None:
-    released = {line for line in Path("interface.txt").read_text().splitlines() if line.startswith(section)}
-    assert released
-    removed = sorted(released - set(current))
-    assert not removed, "\n".join(removed)
+def since(release: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("in_a_copy", RELEASES[RELEASES.index(release) :], indirect=True)
 
 
 def test_commands_flags_routes_and_python_names_remain() -> None:
@@ -62,7 +50,7 @@ def test_released_run_directory_opens() -> None:
         assert any(name.endswith("collectives.json") for name in bundle.getnames())
 
 
-@since_0_2_0
+@since("v0_2_0")
 def test_released_transparent_run_directories_open() -> None:
     assert_nothing_removed("transparent", interface.json_keys("transparent", interface.TRANSPARENT_COMMANDS))
     [incident] = json.loads(cli("incidents --run transparent-ddp/run --json"))
@@ -73,12 +61,12 @@ def test_released_transparent_run_directories_open() -> None:
         cli(f"report {run} --html report.html")
 
 
-@since_0_2_0
+@since("v0_2_0")
 def test_released_topology_files_declare_the_same_network() -> None:
     assert_nothing_removed("topology", interface.topologies())
 
 
-@pytest.mark.parametrize("_in_a_copy", RELEASES[RELEASES.index("v0_5_0") :], indirect=True)
+@since("v0_5_0")
 def test_released_exclusions_apply_until_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     record = ExclusionRecord(Path("excluded-nodes"))
     stored = json.loads(Path("excluded-nodes/drained.json").read_text())
@@ -92,6 +80,19 @@ def test_released_exclusions_apply_until_they_expire(monkeypatch: pytest.MonkeyP
     assert record.read(warn=pytest.fail) == {}
 
 
+@since("v0_6_0")
+def test_released_ledger_with_a_tail_is_read_whole_and_continued() -> None:
+    path = Path("unmerged/ledger.sqlite")
+    texts = ["in the database", "in the tail", "with another", "in one transaction"]
+    assert b"in the tail" not in path.read_bytes()
+    assert [entry.value()["text"] for entry in LedgerReader(path).entries()] == texts
+    assert len(verify_ledger.read(str(path))[0]) == len(texts)
+    with Ledger(path, take_over=True) as ledger:
+        ledger.append("note", {"text": "continued"})
+    chain = LedgerReader(path).verify()
+    assert (chain.entries, chain.flaw) == (len(texts) + 1, None)
+
+
 def test_released_failures_keep_their_classification() -> None:
     rows = json.loads(cli("guarantee report run/ledger.sqlite --json"))["incidents"]
     found = [(row["cause"], row["confidence"], row["outcome"], row["resolved"]) for row in rows]
@@ -102,41 +103,3 @@ def test_released_ledger_verifies() -> None:
     cli("guarantee verify run/ledger.sqlite")
     standalone = [sys.executable, "-I", "-S", verify_ledger.__file__, "run/ledger.sqlite"]
     assert subprocess.run(standalone, timeout=60).returncode == 0
-
-
-@pytest.mark.integration
-def test_controller_resumes_a_released_run_directory() -> None:
-    Path("token").touch(0o600)
-    Path("token").write_text(secrets.token_urlsafe(32))
-    saved = Path("interrupted/job.json")
-    saved.write_text(
-        json.dumps({**json.loads(saved.read_text()), "port": 0})
-    )  # the recorded port may be in use
-    line = "-m keepstep controller --bind 127.0.0.1:0 --run interrupted --token-file token train.py"
-    with subprocess.Popen([sys.executable, *line.split()]) as controller:
-        try:
-            wait_until(
-                Path("interrupted/controller.json").exists,
-                interface.TIMEOUT_S,
-                ended=lambda: controller.poll() is not None,
-            )
-            assert json.loads(cli("status interrupted --json"))["job"] == "example"
-        finally:
-            controller.kill()
-
-
-@pytest.mark.integration
-@pytest.mark.usefixtures("prefork")
-def test_released_script_and_settings_run_with_the_same_outputs() -> None:
-    released = read_reports(Path("run").rename("released"))
-    # Several releases' jobs may run at once, and jobs on one machine need different names.
-    assert_nothing_removed("live", interface.live(f"example-{secrets.token_hex(4)}"))
-    # Injected faults do not count, and the report has keys for the causes and outcomes of those that do.
-    interface.cli("guarantee correct run 1 --not-resolved --by test --because counted")
-    assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
-    current = read_reports(Path("run"))
-    for rank in (0, 1):
-        for step in range(14):  # approximate, because kernels differ between processors
-            assert current.counted(rank)[step].values == pytest.approx(
-                released.counted(rank)[step].values, rel=1e-4
-            )
