@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections import Counter
 from unittest import mock
 
@@ -172,11 +173,21 @@ class Rank:
             self.parts.update()
             self.commits.after_update(self.optimizer)
 
-    def calls(self, *names: str) -> list[str]:
-        """Return the calls of `names` in their order, and forget all calls."""
-        found = [name for name, _, _ in self.parts.mock_calls if name in names]
+    def forget_calls(self) -> None:
         self.parts.mock_calls.clear()
-        return found
+
+    def count(self, name: str) -> int:
+        """Return how often a stand-in has been called."""
+        return len(self._positions(name))
+
+    def assert_before(self, earlier: str, later: str) -> None:
+        """Assert that both have been called equally often, and `earlier` before each call of `later`."""
+        first, second = self._positions(earlier), self._positions(later)
+        assert first and len(first) == len(second), f"{len(first)} of {earlier}, but {len(second)} of {later}"
+        assert all(map(operator.lt, first, second)), f"{later} has run before {earlier}"
+
+    def _positions(self, name: str) -> list[int]:
+        return [position for position, (called, _, _) in enumerate(self.parts.mock_calls) if called == name]
 
     def stored_digests(self) -> list[str]:
         return [call.args[2] for call in self.parts.store.store.call_args_list]

@@ -12,7 +12,25 @@ from keepstep.transparent import step_retry
 from tests.support.transparent_session import Exited
 from tests.unit.transparent.commit.rank import record_at
 
-ATTEMPT = ["store.store", "mirror.before_barrier", "collectives.barrier"]
+
+def assert_attempts(rank, count: int) -> None:
+    """Assert the number of barriers, and that the step could be recovered before each of them."""
+    assert rank.count("collectives.barrier") == count
+    rank.assert_before("store.store", "collectives.barrier")
+    rank.assert_before("mirror.before_barrier", "collectives.barrier")
+
+
+def note_at_each_barrier(rank, observe) -> list:
+    """Return a list that gets the result of `observe` whenever the rank enters a barrier."""
+    seen = []
+    barrier = rank.parts.collectives.barrier.side_effect
+
+    def observed_barrier(*args, **kwargs):
+        seen.append(observe())
+        return barrier(*args, **kwargs)
+
+    rank.parts.collectives.barrier.side_effect = observed_barrier
+    return seen
 
 
 def test_snapshot_is_stored_under_the_lineage_that_its_update_leads_to(rank):
@@ -32,9 +50,11 @@ def test_migration_waits_for_a_save_of_the_script(rank, is_saving):
 def test_failed_barrier_is_repeated_with_the_same_capture_under_a_new_lineage(rank):
     rank.barriers.append(lambda: None)
     rank.session.while_waiting.append(rank.recover)
+    verifications = note_at_each_barrier(rank, lambda: rank.count("tensors.restore.verify_recovery"))
     rank.step()
-    expected = ["capture", *ATTEMPT, "tensors.restore.verify_recovery", *ATTEMPT, "collectives.commit"]
-    assert rank.calls(*expected) == expected
+    assert_attempts(rank, 2)
+    assert verifications == [0, 1]
+    assert rank.count("capture") == rank.count("collectives.commit") == 1
     first, second = rank.stored_digests()
     assert first != second == rank.session.machine.lineage.digest
 
@@ -43,7 +63,8 @@ def test_failed_barrier_counts_if_the_peer_has_passed_it(rank):
     rank.barriers.append(lambda: None)
     rank.session.while_waiting.append(lambda: rank.recover(peer_has_passed=True))
     rank.step()
-    assert rank.calls(*ATTEMPT, "collectives.commit") == [*ATTEMPT, "collectives.commit"]
+    assert_attempts(rank, 1)
+    rank.assert_before("collectives.barrier", "collectives.commit")
     assert rank.stored_digests() == [rank.session.machine.lineage.digest]
 
 
@@ -51,17 +72,14 @@ def test_barrier_does_not_count_once_a_recovery_has_begun(rank):
     rank.barriers.append(lambda: rank.session.groups.abort("a timeout") or 0)
     rank.session.while_waiting.append(rank.recover)
     rank.step()
-    assert rank.calls(*ATTEMPT) == ATTEMPT * 2
+    assert_attempts(rank, 2)
 
 
 def test_snapshot_is_stored_again_after_a_recovery_just_before_the_barrier(rank):
     rank.parts.backup.wait_for_backup.side_effect = lambda: rank.session.generation_number or rank.recover()
+    stores = note_at_each_barrier(rank, lambda: rank.count("store.store"))
     rank.step()
-    assert rank.calls("store.store", "collectives.barrier") == [
-        "store.store",
-        "store.store",
-        "collectives.barrier",
-    ]
+    assert stores == [2]
     assert rank.stored_digests()[-1] == rank.session.machine.lineage.digest
 
 
@@ -78,7 +96,7 @@ def mirrored(make_rank):
     rank = make_rank(on_nan="retry")
     rank.parts.mirror.assigned = True
     rank.step()
-    rank.calls()
+    rank.forget_calls()
     return rank
 
 
@@ -94,7 +112,7 @@ def test_nan_gradients_reach_no_snapshot_mirror_or_vote(mirrored):
     mirrored.weight.grad[0] = torch.nan
     assert step_until_killed(mirrored).has_nan
     assert mirrored.contributions()[-1] == nan_found(0)
-    assert mirrored.calls("store.store", "collectives.commit", "update") == []
+    assert not any(map(mirrored.count, ["store.store", "collectives.commit", "update"]))
     assert mirrored.parts.mirror.before_barrier.call_args.kwargs == {"stored": False}
     assert mirrored.session.machine.attempt is None
 
@@ -105,15 +123,15 @@ def test_nan_of_a_peer_is_reported_with_the_result_of_a_stash(mirrored, is_kept)
     mirrored.barriers.append(lambda: nan_found(0))
     report = step_until_killed(mirrored)
     assert (report.step, report.has_nan, report.is_stored) == (1, False, is_kept)
-    expected = ["mirror.before_restart", "mirror.is_state_kept"]
-    assert mirrored.calls(*expected, "update") == expected
+    mirrored.assert_before("mirror.before_restart", "mirror.is_state_kept")
+    assert mirrored.count("update") == 0
 
 
 def test_nan_in_the_first_step_has_nothing_to_stash(make_rank):
     rank = make_rank(on_nan="retry")
     rank.weight.grad[0] = torch.nan
     assert not step_until_killed(rank).is_stored
-    assert rank.calls("mirror.before_restart") == []
+    rank.parts.mirror.before_restart.assert_not_called()
 
 
 def test_rank_that_is_not_restarted_in_time_resumes_its_mirror_after_a_recovery(mirrored, monkeypatch):
@@ -124,8 +142,9 @@ def test_rank_that_is_not_restarted_in_time_resumes_its_mirror_after_a_recovery(
     mirrored.step()
     (failure,) = mirrored.session.sent(FailureReported)
     assert "step 1 was not repeated within" in failure.reason
-    expected = ["recover", "mirror.cancel_restart", "update"]
-    assert mirrored.calls(*expected) == expected
+    # The recovery may read the stash, and the update makes it stale.
+    mirrored.assert_before("recover", "mirror.cancel_restart")
+    mirrored.assert_before("mirror.cancel_restart", "update")
 
 
 @pytest.mark.parametrize("earlier_steps", [0, 1])
@@ -151,15 +170,19 @@ def step_with_canceled_rehearsal(rank) -> StepRejected:
 
 
 def test_canceled_rehearsal_only_repeats_the_barrier(mirrored):
+    stores = note_at_each_barrier(mirrored, lambda: mirrored.count("store.store"))
     assert step_with_canceled_rehearsal(mirrored).unrepeatable_reason is None
-    assert mirrored.calls(*ATTEMPT) == [*ATTEMPT, "collectives.barrier"]
+    assert stores == [1, 1]
+    assert mirrored.count("mirror.before_barrier") == 1
     mirrored.parts.mirror.cancel_restart.assert_called_once_with(in_same_generation=True)
 
 
 def test_rank_that_has_signaled_a_canceled_rehearsal_stores_its_snapshot_first(mirrored):
     mirrored.session.receive(SignalRehearsal(worker=1, generation=0, step=1))
+    stores = note_at_each_barrier(mirrored, lambda: mirrored.count("store.store"))
     step_with_canceled_rehearsal(mirrored)
-    assert mirrored.calls(*ATTEMPT) == ["mirror.before_barrier", "collectives.barrier", *ATTEMPT]
+    assert stores == [0, 1]
+    mirrored.assert_before("mirror.before_barrier", "collectives.barrier")
     assert mirrored.contributions()[1:] == [rehearsal_due(0), 0]
 
 

@@ -1,4 +1,4 @@
-"""The order of a commit point's phases, and the ways in which protection and the script end."""
+"""The orders that a commit point must keep, and the ways in which protection and the script end."""
 
 from unittest import mock
 
@@ -10,27 +10,63 @@ from keepstep.core.worker.commit import RankCondition
 from keepstep.transparent.commit.coordinator import ENDED_EARLY, MISALIGNED
 from keepstep.wire.memory.shared_memory import Phase
 
-PHASES = (
-    ("collectives.await_tasks", "drills.end_segment", "files.end_segment", "recovery.start"),
-    ("collectives.wait_idle", "census.at_commit_point", "mirror.before_capture", "files.before_capture"),
-    ("capture", "census.after_capture", "values.end_segment"),
-    ("store.store", "backup.wait_for_backup", "mirror.before_barrier", "migration.before_barrier"),
-    ("collectives.barrier",),
-    ("store.mark_committed", "inputs.committed", "drills.committed", "saver.committed"),
-    ("tensors.serving.plan_checksums", "collectives.commit"),
-    ("tensors.before_update", "update", "tensors.after_update"),
-    ("migration.after_update", "writer.flush", "nan_watch.start", "state_reports.after_update"),
-    ("saver.updated", "drills.updated", "mirror.after_update"),
-    ("files.begin_segment", "tasks.begin_segment", "drills.begin_segment", "values.begin_segment"),
-)
-ALL_CALLS = [name for phase in PHASES for name in phase]
+# Each entry has a call, a call that must follow it, and the reason. All other orders are free.
+ORDERS = [
+    # The snapshot holds everything that the step has done.
+    ("collectives.await_tasks", "capture", "a running task could change the state"),
+    ("collectives.wait_idle", "capture", "a running collective could change the tensors"),
+    ("files.end_segment", "capture", "the record lists the step's writes"),
+    ("files.before_capture", "capture", "the capture adds the files that the script holds"),
+    ("mirror.before_capture", "capture", "a snapshot would take the mirror's hooks for the script's"),
+    ("census.at_commit_point", "capture", "the snapshot has the state that the census adopts"),
+    ("capture", "census.after_capture", "the census confirms that its adoptions are held"),
+    ("drills.end_segment", "capture", "the capture is no part of the segment that a drill repeats"),
+    # Once any rank has passed the barrier, every rank's step can be recovered.
+    ("recovery.start", "collectives.barrier", "only a recovery ends a barrier whose peer is lost"),
+    ("store.store", "backup.wait_for_backup", "the backup must have this step's record"),
+    ("backup.wait_for_backup", "collectives.barrier", "the node may be lost right after the barrier"),
+    ("mirror.before_barrier", "collectives.barrier", "the mirror must be able to reach the step"),
+    ("migration.before_barrier", "collectives.barrier", "a migration's switch is agreed in the barrier"),
+    ("values.end_segment", "update", "a repeated step is compared before its update"),
+    # Until then, the step may be repeated.
+    ("collectives.barrier", "update", "no rank may be ahead of the committed step"),
+    ("collectives.barrier", "collectives.commit", "a replacement needs the logged collectives"),
+    ("collectives.barrier", "store.mark_committed", "a replacement needs the previous record"),
+    ("collectives.barrier", "inputs.committed", "inputs are watched from a committed step on"),
+    ("collectives.barrier", "drills.committed", "a drill restores only a committed record"),
+    ("collectives.barrier", "saver.committed", "a checkpoint holds only a committed record"),
+    # The update's writes are told apart from the script's, and its result is what gets copied.
+    ("tensors.serving.plan_checksums", "update", "the plan says whether this update is checksummed"),
+    ("tensors.before_update", "update", "earlier writes are the script's"),
+    ("update", "tensors.after_update", "later writes are the script's"),
+    ("tensors.after_update", "mirror.after_update", "a mirror copies the updated tensors"),
+    ("tensors.after_update", "saver.updated", "a checkpoint copies the updated tensors"),
+    ("tensors.after_update", "drills.updated", "a drill copies the updated tensors"),
+    ("tensors.after_update", "migration.after_update", "a migration copies the updated tensors"),
+    ("update", "nan_watch.start", "the update may have made a weight NaN"),
+    ("update", "state_reports.after_update", "the first update creates the optimizer's state"),
+    # A replacement repeats only what follows the update.
+    ("writer.flush", "files.begin_segment", "Keepstep's report is no write of the script"),
+    ("update", "tasks.begin_segment", "the update's tasks are not repeated"),
+    ("update", "drills.begin_segment", "the update is no part of a drill"),
+    ("update", "values.begin_segment", "the next step's batches follow the update"),
+]
 RELEASES = ["remove_hooks", "files.close", "heap.release", "store.release", "collectives.release"]
 
 
-def test_commit_point_runs_its_phases_in_order(rank):
-    rank.calls()
+@pytest.mark.parametrize(
+    ("earlier", "later"), [pytest.param(earlier, later, id=reason) for earlier, later, reason in ORDERS]
+)
+def test_each_commit_point_keeps_the_order(rank, earlier, later):
+    rank.forget_calls()
     rank.step(2)
-    assert rank.calls(*ALL_CALLS, *RELEASES) == ALL_CALLS * 2
+    assert rank.count(later) == 2
+    rank.assert_before(earlier, later)
+
+
+def test_healthy_rank_keeps_its_protection(rank):
+    rank.step(2)
+    assert not any(map(rank.count, RELEASES))
     assert rank.commits.condition is RankCondition.COMMITTING
 
 
@@ -93,8 +129,10 @@ def test_capture_starts_while_the_gpu_works_unless_a_verification_is_due(rank, f
     rank.parts.collectives.only_device_is_busy.return_value = True
     rank.recovery.verification_due = follows_recovery
     rank.step()
-    first, _ = rank.calls("capture", "collectives.wait_idle")
-    assert first == ("collectives.wait_idle" if follows_recovery else "capture")
+    if follows_recovery:
+        rank.assert_before("collectives.wait_idle", "capture")
+    else:
+        rank.assert_before("capture", "collectives.wait_idle")
 
 
 @pytest.mark.parametrize("capture_fails_first", [False, True])
@@ -106,7 +144,7 @@ def test_gpu_error_during_a_capture_does_not_end_protection(rank, capture_fails_
     with pytest.raises(RuntimeError, match="CUDA error"):
         rank.step()
     assert not rank.session.checks.failing
-    assert rank.calls("store.store", "collectives.barrier") == []
+    assert rank.stored_digests() == rank.contributions() == []
 
 
 # ---- the end of protection ----------------------------------------------------------------------
@@ -116,7 +154,7 @@ def test_rank_signals_the_end_of_its_protection_in_one_last_barrier(rank):
     rank.parts.collectives.why_job_cannot_recover.return_value = "DeepEP"
     rank.step(3)
     assert rank.contributions() == [end_of_protection(0)]
-    assert rank.calls("capture", "tensors.before_update", "files.begin_segment") == []
+    assert not any(map(rank.count, ["capture", "tensors.before_update", "files.begin_segment"]))
     assert rank.session.checks.disabled_reason == "DeepEP"
 
 
@@ -125,12 +163,13 @@ def test_copies_are_freed_once_after_the_last_committed_update(rank):
     rank.commits.before_update(rank.parts.point)
     assert rank.commits.condition is RankCondition.ENDING
     assert rank.session.checks.disabled
-    assert rank.calls(*RELEASES) == []
+    assert not any(map(rank.count, RELEASES))
     rank.commits.after_update(rank.optimizer)
     assert rank.commits.condition is RankCondition.COUNTING
-    assert rank.calls(*RELEASES) == RELEASES
+    assert set(map(rank.count, RELEASES)) == {1}
+    rank.forget_calls()
     rank.step()
-    assert rank.calls(*RELEASES, "files.end_segment") == []
+    assert not any(map(rank.count, [*RELEASES, "files.end_segment"]))
 
 
 def test_unprotected_rank_still_publishes_its_steps(rank):
@@ -150,7 +189,7 @@ def test_problem_of_one_rank_leaves_the_others_protected(rank):
 def test_failed_release_does_not_stop_the_others(rank):
     rank.parts.heap.release.side_effect = OSError
     rank.commits.release()
-    assert rank.calls(*RELEASES) == RELEASES
+    assert set(map(rank.count, RELEASES)) == {1}
 
 
 @pytest.mark.parametrize("reaches_barrier", [False, True])
@@ -164,7 +203,8 @@ def test_misaligned_rank_trains_on_without_barriers(rank, reaches_barrier):
     assert len(rank.contributions()) == reaches_barrier
     assert MISALIGNED in rank.session.checks.disabled_reason
     assert rank.session.segment.step == 3
-    assert rank.calls("collectives.commit", "collectives.stop_logging") == ["collectives.stop_logging"]
+    rank.parts.collectives.commit.assert_not_called()
+    rank.parts.collectives.stop_logging.assert_called_once()
 
 
 def test_rank_of_a_finished_job_reports_no_problem(rank):
@@ -180,10 +220,13 @@ def test_rank_of_a_finished_job_reports_no_problem(rank):
 
 def test_script_ends_with_a_barrier_that_has_no_snapshot(rank):
     rank.step(2)
-    rank.calls()
+    rank.forget_calls()
     rank.commits.finish()
-    expected = ["saver.finish", "collectives.saves.wait", "collectives.barrier", "nan_watch.at_end"]
-    assert rank.calls(*expected, "store.store", "mirror.before_barrier") == expected
+    # The other ranks exit after the barrier, and a running save may need them.
+    rank.assert_before("saver.finish", "collectives.barrier")
+    rank.assert_before("collectives.saves.wait", "collectives.barrier")
+    rank.parts.nan_watch.at_end.assert_called_once_with(2)
+    assert rank.count("store.store") == rank.count("mirror.before_barrier") == 0
     assert rank.progress.final_step == 2
     assert rank.session.segment.phase is Phase.DONE
     assert rank.session.machine.masked

@@ -37,7 +37,8 @@ def test_step_without_a_restorable_capture_is_committed_unprotected(rank):
     rank.problems = (SOCKET,)
     rank.step()
     assert only_failure(rank) == SelfCheckFailed(worker=1, check=RECORD_CHECK, reason=str(SOCKET), step=0)
-    assert rank.calls("store.store", "collectives.commit") == ["collectives.commit"]
+    assert rank.stored_digests() == []
+    rank.parts.collectives.commit.assert_called_once()
     rank.parts.saver.committed.assert_called_once_with(None)
 
 

@@ -16,8 +16,10 @@ from tests.unit.transparent.commit.rank import record_at
 
 def test_recovery_is_verified_once_before_the_next_capture(rank):
     rank.recover()
-    rank.step(2)
-    assert rank.calls("heap.scan_all", "capture") == ["heap.scan_all", "capture", "capture"]
+    rank.step()
+    rank.assert_before("heap.scan_all", "capture")
+    rank.step()
+    assert (rank.count("heap.scan_all"), rank.count("capture")) == (1, 2)
     (resumed,) = rank.session.sent(Resumed, RecoveryInexact)
     assert (resumed.generation, resumed.step) == (1, 1)
 
@@ -56,11 +58,24 @@ def test_missed_write_matters_only_if_a_rank_was_rebuilt(rank, action, reports):
     assert len(rank.session.sent(RecoveryInexact)) == reports
 
 
-def test_replacement_stores_the_restored_record_before_its_segment(rank):
+@pytest.mark.parametrize(
+    ("earlier", "later"),
+    [
+        pytest.param("saver.with_identity", "store.store", id="a checkpoint of it names the script"),
+        pytest.param("store.store", "store.mark_committed", id="only a stored record is committed"),
+        pytest.param("store.mark_committed", "saver.committed", id="only a committed record is saved"),
+        pytest.param("store.mark_committed", "mirror.after_update", id="a mirror needs the record"),
+        pytest.param("store.mark_committed", "files.begin_segment", id="a second failure finds the record"),
+        pytest.param("files.resume", "files.begin_segment", id="the lost rank's writes are not repeated"),
+        pytest.param("routes.resume", "files.begin_segment", id="the next record continues the route"),
+        pytest.param("drills.resume", "drills.begin_segment", id="drills continue the lost rank's history"),
+        pytest.param("census.restored", "files.begin_segment", id="the restore is no change by the script"),
+    ],
+)
+def test_replacement_stores_the_restored_record_before_its_segment(rank, earlier, later):
+    rank.forget_calls()
     rank.commits.resume(record_at(7), rank.optimizer)
-    expected = ["routes.resume", "drills.resume", "census.restored", "saver.with_identity", "store.store"]
-    expected += ["store.mark_committed", "saver.committed", "mirror.after_update", "files.resume"]
-    assert rank.calls(*expected, "files.begin_segment") == [*expected, "files.begin_segment"]
+    rank.assert_before(earlier, later)
     assert rank.stored_digests() == [rank.session.machine.lineage.digest]
 
 
