@@ -83,8 +83,10 @@ def test_error_after_a_lost_connection_is_no_rejection_whatever_its_words(make_c
     error = RuntimeError("Invalid scalar type")
     assert is_rejection(error, inner, on_gpu=False)
     receive = inner.recv([torch.ones(1)], 1, 0)
-    cluster.ranks[0].session.fabric.abort()
-    with pytest.raises(RuntimeError):
+    own, of_peer = (rank.session.fabric for rank in cluster.ranks)
+    own.add_peers(of_peer.endpoints)  # either rank may have opened the connection
+    assert own.abort() == 1
+    with pytest.raises(RuntimeError, match="Connection closed"):
         receive.wait(LIMIT)
     assert not is_rejection(error, inner, on_gpu=False)
 
