@@ -55,7 +55,7 @@ BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed
 # tests/support/lanes.py says which tests each lane has. These lanes need only $(VENV), so several of them can share
 # the imports and baseline runs of one pytest session.
 PLAIN_LANES := slow recovery cluster operations compat chaos transparent suites schedulers
-# SUITE=gate or SUITE=extended restricts a lane to that suite, and PART=K/N to one of N parts.
+# SUITE restricts a lane to any of the suites gate, promises and extended, and PART=K/N to one of N parts.
 SELECTION = $(addprefix --suite=,$(SUITE)) $(addprefix --part=,$(PART)) $(TEST_FLAGS)
 # The extended suite. Split a share that takes more than 25 minutes on two slow cores.
 SHARES := 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26
@@ -101,16 +101,17 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv venv-cuda venv-cuda-legacy stacks titan pythons kubernetes demo demo-network test retest check docs format \
 	soak soak-gpu soak-world soak-healthy fuzz mutate bench record-release clean $(addprefix test-,quick $(PLAIN_LANES) stacks wheel cuda cuda-newest \
-	cuda-legacy nfs newer-slurm pythons torch plain gate extended newest all)
+	cuda-legacy nfs newer-slurm pythons torch plain gate promises extended newest all)
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost (DEMO_FLAGS='--mode model-aware')"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
-	@echo "make test-gate  the rest of the gate: slow unit tests, and the cases in docs/promises.md (root)"
+	@echo "make test-gate  the rest of the gate: slow unit tests, and its cases in docs/promises.md (root)"
+	@echo "make test-promises  the other cases in docs/promises.md (root)"
 	@echo "make test-extended  all other tests, or with SHARE=n one of the shares $(SHARES)"
-	@echo "make test-all  all three (durations in $(JUNIT)). The same tests by lane:"
+	@echo "make test-all  all four (durations in $(JUNIT)). The same tests by lane:"
 	@echo "  make test-slow         slow unit tests, the simulator and the model check"
 	@echo "  make test-recovery     model-aware recovery, training features and checkpoints"
 	@echo "  make test-cluster      launchers, agents and several nodes"
@@ -127,7 +128,7 @@ help:
 	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
 	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
 	@echo "make test-newer-slurm  the Slurm tests on Slurm 24.11 (root, Debian)"
-	@echo "make test-newest  the gate's unmodified scripts with the newest PyTorch and libraries"
+	@echo "make test-newest  the promised unmodified scripts with the newest PyTorch and libraries"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
@@ -198,7 +199,7 @@ test-suites: venv
 test-schedulers: venv
 	$(call RUN_LANES,schedulers,schedulers,3)
 
-# The gate's cases run here too, so SUITE does not apply.
+# The promised cases run here too, so SUITE does not apply.
 test-newer-slurm: venv
 ifeq ($(shell grep -sx ID=debian /etc/os-release),)
 	@echo "skipped: Slurm 24.11 can be unpacked only on Debian"
@@ -230,9 +231,16 @@ test-gate: venv
 	@status=0; log=$$(mktemp); \
 	$(MAKE) test-plain SUITE=gate || status=1; \
 	$(MAKE) test-wheel SUITE=gate >$$log 2>&1 & wheel=$$!; \
-	$(MAKE) -k test-stacks test-cuda SUITE=gate || status=1; \
+	$(MAKE) -k test-stacks test-cuda-newest SUITE=gate || status=1; \
 	wait $$wheel || status=1; \
 	cat $$log; rm $$log; \
+	exit $$status
+
+# The gate has only the newest NCCL backend, so its cases run here with the earlier one.
+test-promises: venv
+	@status=0; \
+	$(MAKE) -k test-plain test-stacks test-cuda-newest SUITE=promises JUNIT=$(JUNIT)/promises || status=1; \
+	$(MAKE) test-cuda-legacy SUITE="gate promises" JUNIT=$(JUNIT)/promises || status=1; \
 	exit $$status
 
 test-extended:
@@ -242,13 +250,13 @@ test-share-%:
 	$(if $(SHARE_$*),,$(error There is no share $*. Choose one of: $(SHARES)))
 	$(MAKE) -k $(SHARE_$*) SUITE=extended JUNIT=$(JUNIT)/share-$*
 
-# The gate's unmodified scripts, with the newest releases of PyTorch, the training libraries and all else.
+# The unmodified scripts in docs/promises.md, with the newest releases of PyTorch, the training libraries and all else.
 test-newest:
 	rm -rf build/venv-newest
-	$(MAKE) test-transparent SUITE=gate VENV=build/venv-newest CONSTRAINTS=/dev/null JUNIT=$(JUNIT)/newest
+	$(MAKE) test-transparent SUITE="gate promises" VENV=build/venv-newest CONSTRAINTS=/dev/null JUNIT=$(JUNIT)/newest
 
 test-all:
-	$(MAKE) -k test test-gate test-extended
+	$(MAKE) -k test test-gate test-promises test-extended
 
 kubernetes:
 	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge \
@@ -284,8 +292,8 @@ RUN_CUDA = $(2)/bin/python -m pytest $(3) -n $(CUDA_PROCESSES) --durations=5 --j
 
 test-cuda: test-cuda-newest test-cuda-legacy
 
-# Megatron-Core cannot be imported with the newest PyTorch. The gate does not need torchtitan.
-test-cuda-newest: venv-cuda $(if $(filter gate,$(SUITE)),,titan)
+# Megatron-Core cannot be imported with the newest PyTorch. Only the extended suite needs torchtitan.
+test-cuda-newest: venv-cuda $(if $(filter extended,$(or $(SUITE),extended)),titan)
 	$(call RUN_CUDA,cuda,$(CUDA_VENV),tests/cuda --ignore tests/cuda/test_megatron.py)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(CUDA_VENV)/bin/python -m pytest $(TORCH_UNIT_TESTS) --junitxml=$(JUNIT)/newest-torch.xml
 

@@ -1,4 +1,4 @@
-name: Extended suite
+name: Promises and extended suite
 on:
   schedule:
     - cron: "23 2 * * *"
@@ -6,6 +6,11 @@ on:
 permissions:
   contents: read
 jobs:
+  promises:
+    uses: ./.github/workflows/tests.yml
+    with:
+      name: promises
+      command: .ci/promises
   extended:
     strategy:
       fail-fast: false

@@ -27,13 +27,19 @@ PATHS = {
     "cuda": ("cuda",),
     "pythons": ("environments/check_interpreter.py",),
 }
+# The tests outside the unit lanes that start no job, and so do not count towards the gate's limit.
+WITHOUT_JOBS = (
+    "tests/compat/test_released.py",
+    "tests/compat/test_command_lines.py::test_released_pod_templates_have_the_same_effects",
+    "tests/transparent/test_drills.py::test_every_script_is_drilled_or_has_a_reason_not_to_be",
+)
 # These run in `quick` instead of their own lane: a sample of real jobs in both modes, and of the model check.
 SMOKE = (
     "tests/transparent/test_loops.py::test_module_level_loop",
     "tests/transparent/test_drills.py::test_every_script_is_drilled_or_has_a_reason_not_to_be",
     "tests/compat/test_released.py::test_commands_flags_routes_and_python_names_remain",
-    "tests/compat/test_released.py::test_released_script_and_settings_run_with_the_same_outputs[v0_5_0]",
-    "tests/environments/test_ordinary_user.py",
+    "tests/compat/test_released_jobs.py::test_released_script_and_settings_run_with_the_same_outputs[v0_6_0]",
+    "tests/environments/test_ordinary_user.py::test_launcher_and_worker_have_no_privileges[transparent]",
     "tests/model/test_model.py::test_invariants_hold_in_every_state[recovery-a zombie]",
 )
 
@@ -48,11 +54,24 @@ def lanes_of_path(path: str) -> list[str]:
 def lane_of(nodeid: str, markers: Iterable[str] = ()) -> str:
     """Return the lane of a test. That of an unlisted file is `slow`, so that it runs while test_lanes.py fails."""
     path = nodeid.partition("::")[0]
-    names = {path, nodeid.partition("[")[0], nodeid}
-    if names.intersection(SMOKE):
+    if _is_listed(nodeid, SMOKE):
         return "quick"
     lane = next(iter(lanes_of_path(path)), "slow")
     return "slow" if lane == "quick" and SLOW_MARKERS.intersection(markers) else lane
+
+
+def job_of(nodeid: str) -> str | None:
+    """Return the name of the job that a test starts, or None. That is its class, whose tests share a job, or itself."""
+    path, _, name = nodeid.partition("::")
+    if set(lanes_of_path(path)) <= set(UNIT_LANES) or _is_listed(nodeid, WITHOUT_JOBS):
+        return None
+    test_class, separator, _ = name.partition("[")[0].partition("::")
+    return f"{path}::{test_class}" if separator else nodeid
+
+
+def _is_listed(nodeid: str, listed: Iterable[str]) -> bool:
+    """Return whether a list names a test's file, its function or the case itself."""
+    return not {nodeid.partition("::")[0], nodeid.partition("[")[0], nodeid}.isdisjoint(listed)
 
 
 def may_have_tests(path: str, lanes: Collection[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Reads the test cases that docs/promises.md names. They are the job tests of the gate."""
+"""Reads the test cases that docs/promises.md names, and the suite that runs each of them."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PAGE = "docs/promises.md"
+GATE = "gate"
+PROMISES = "promises"
 CASE = re.compile(r"`([\w/]+\.py(?:::[^`]+)?)`")
 
 
@@ -17,9 +19,11 @@ class PromiseProof:
 
     Attributes:
         nodeid: A function, one case of a parametrized function, a class or a file.
+        suite: `GATE` or `PROMISES`.
     """
 
     claim: str
+    suite: str
     nodeid: str
 
     @property
@@ -38,7 +42,7 @@ def read_proofs(root: Path) -> tuple[PromiseProof, ...]:
     """Return the cases of every table whose last column is "Test".
 
     Raises:
-        ValueError: A row names no case, or a file that does not exist.
+        ValueError: A row names no suite, no case, or a file that does not exist.
     """
     proofs = []
     for block in (root / PAGE).read_text(encoding="utf-8").split("\n\n"):
@@ -46,11 +50,13 @@ def read_proofs(root: Path) -> tuple[PromiseProof, ...]:
         if not heading.endswith("| Test |"):
             continue
         for row in rows[1:]:
-            claim = row.split("|")[1].strip()
+            claim, suite = (cell.strip() for cell in row.split("|")[1:3])
+            if suite not in (GATE, PROMISES):
+                raise ValueError(f"{PAGE}: '{claim}' has the suite '{suite}'. Name '{GATE}' or '{PROMISES}'")
             cases = CASE.findall(row)
             if not cases:
                 raise ValueError(f"{PAGE}: '{claim}' has no case. Name one as `FILE.py::TEST`")
-            proofs += [PromiseProof(claim, f"tests/{case}") for case in cases]
+            proofs += [PromiseProof(claim, suite, f"tests/{case}") for case in cases]
     for proof in proofs:
         if not (root / proof.path).is_file():
             raise ValueError(proof.describe_missing())

@@ -1,4 +1,4 @@
-"""The gate runs what docs/promises.md names, and cannot pass without it."""
+"""Each suite runs what docs/promises.md assigns to it, and cannot pass without that."""
 
 from __future__ import annotations
 
@@ -24,11 +24,18 @@ class TestResume:
     def test_weights(self): pass
 """
 CASES = "`transparent/test_jobs.py::test_kill[ddp]`, `transparent/test_jobs.py::TestResume`"
+PAGE = """# Promises
+
+| Promise | Suite | Test |
+|---|---|---|
+| No step is lost | {suite} | {cases} |
+| Shards are rebuilt | promises | `transparent/test_jobs.py::{other_case}` |
+"""
 
 
-def run_pytest(folder, *options, jobs=JOBS, cases=CASES):
+def run_pytest(folder, *options, jobs=JOBS, suite="gate", cases=CASES, other_case="test_kill[fsdp]"):
     files = {
-        "docs/promises.md": f"# Promises\n\n| Promise | Test |\n|---|---|\n| No step is lost | {cases} |\n",
+        "docs/promises.md": PAGE.format(suite=suite, cases=cases, other_case=other_case),
         "tests/transparent/test_jobs.py": jobs,
         "tests/unit/test_unit.py": "def test_unit(): pass",
         "tests/unit/test_seeds.py": "import pytest\n@pytest.mark.extended\ndef test_more_seeds(): pass",
@@ -48,18 +55,41 @@ def run_pytest(folder, *options, jobs=JOBS, cases=CASES):
     )
 
 
-def passed(folder, *options):
-    return sorted(re.findall(r"\.py::(\S+) PASSED", run_pytest(folder, *options).stdout))
+def passed(folder, *options, **changes):
+    return sorted(re.findall(r"\.py::(\S+) PASSED", run_pytest(folder, *options, **changes).stdout))
 
 
 def test_gate_has_the_unit_tests_and_the_promised_cases(tmp_path):
     assert passed(tmp_path, "--suite=gate") == ["TestResume::test_weights", "test_kill[ddp]", "test_unit"]
 
 
-def test_gate_and_the_extended_parts_run_every_test_once(tmp_path):
+def test_promises_have_the_named_cases_that_the_gate_lacks(tmp_path):
+    assert passed(tmp_path, "--suite=promises") == ["test_kill[fsdp]"]
+    layouts = ["fsdp", "hsdp", "pp", "tp"]
+    assert passed(tmp_path, "--suite=promises", other_case="test_kill") == [
+        f"test_kill[{layout}]" for layout in layouts
+    ]
+
+
+def test_suites_and_their_parts_run_every_test_once(tmp_path):
     first, second = (passed(tmp_path, "--suite=extended", f"--part={number}/2") for number in (1, 2))
     assert first and second
-    assert sorted(passed(tmp_path, "--suite=gate") + first + second) == passed(tmp_path)
+    assert sorted(passed(tmp_path, "--suite=gate", "--suite=promises") + first + second) == passed(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"cases": "`transparent/test_jobs.py::test_kill`"}, "must name each of its jobs"),
+        ({"cases": "`transparent/test_jobs.py`"}, "must name each of its jobs"),
+        ({"other_case": "TestResume"}, "has the suite 'promises', but the gate runs"),
+        ({"suite": "promises", "cases": "`unit/test_unit.py::test_unit`"}, "but the gate runs"),
+        ({"suite": "weekly"}, "has the suite 'weekly'"),
+    ],
+)
+def test_collection_fails_if_a_row_misstates_what_the_gate_runs(tmp_path, change, error):
+    done = run_pytest(tmp_path, "--collect-only", **change)
+    assert done.returncode != 0 and error in done.stdout, done.stdout
 
 
 @pytest.mark.parametrize(
@@ -79,8 +109,11 @@ def test_collection_fails_if_a_promise_has_no_case(tmp_path, change):
 
 
 @pytest.mark.parametrize("mark", ["skip", "xfail(run=False)"])
-def test_promised_case_may_be_skipped_only_outside_the_gate(tmp_path, mark):
+@pytest.mark.parametrize(
+    ("suite", "claim"), [("gate", "No step is lost"), ("promises", "Shards are rebuilt")]
+)
+def test_promised_case_may_be_skipped_only_outside_its_suite(tmp_path, mark, suite, claim):
     jobs = f"{JOBS}pytestmark = pytest.mark.{mark}"
     assert run_pytest(tmp_path, jobs=jobs).returncode == 0
-    done = run_pytest(tmp_path, "--suite=gate", jobs=jobs)
-    assert done.returncode == 1 and "'No step is lost' is not proven" in done.stdout, done.stdout
+    done = run_pytest(tmp_path, f"--suite={suite}", jobs=jobs)
+    assert done.returncode == 1 and f"'{claim}' is not proven" in done.stdout, done.stdout

@@ -22,9 +22,9 @@ def _interpreter(version):
         return pytest.param(sys.executable, id=version)
     root = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     found = next(root.glob(f"versions/{version}.*[0-9]/bin/python"), None) or shutil.which(f"python{version}")
-    return pytest.param(
-        found, id=version, marks=pytest.mark.skipif(not found, reason=f"needs Python {version}")
-    )
+    # The gate is the same on every machine, whichever other interpreters that has.
+    marks = [pytest.mark.extended, pytest.mark.skipif(not found, reason=f"needs Python {version}")]
+    return pytest.param(found, id=version, marks=marks)
 
 
 PYTHONS = [_interpreter(version) for version in ("3.11", "3.12", "3.13", "3.14")]

@@ -20,7 +20,9 @@ def test_python_state_is_restored_on_every_supported_version(tmp_path, script, p
     assert_restorable(SCRIPTS / script, tmp_path, python=python)
 
 
-@pytest.mark.parametrize("script", ["bulk.py", "tensors.py", "libraries.py"])
+@pytest.mark.parametrize(
+    "script", ["bulk.py", "tensors.py", pytest.param("libraries.py", marks=pytest.mark.extended)]
+)
 def test_every_commit_point_is_restored(tmp_path, script):
     assert_restorable(SCRIPTS / script, tmp_path)
 
