@@ -44,7 +44,14 @@ from keepstep.transparent.snapshot.traversal import (
     HeapTraversal,
     Visited,
 )
-from keepstep.transparent.snapshot.watch import LifetimeWatch, ReferentWatch, StampWatch, referents
+from keepstep.transparent.snapshot.watch import (
+    LifetimeWatch,
+    NativeReferentWatch,
+    ReferentWatch,
+    StampWatch,
+    referents,
+)
+from keepstep.worker.process import native
 
 # Like a watched object, one of these kinds is described without reading the elements of a tensor or an array.
 _EARLY_KINDS = frozenset(
@@ -241,9 +248,7 @@ class HeapWalker:
             else:
                 tokens[key] = entry.token
         for portion in _portions(watched):
-            watch = ReferentWatch(
-                [obj for key, obj in portion.items() if not entries[key].pinned], self.capture
-            )
+            watch = self._watch_of({key: obj for key, obj in portion.items() if not entries[key].pinned})
             # Another thread may have changed a member since it was checked.
             if all(self._is_unchanged(obj, entries[key]) for key, obj in portion.items()):
                 yield self._batch(portion, watch.holds)
@@ -252,6 +257,12 @@ class HeapWalker:
                 yield self._batch(portion, StampWatch(kind, type_address, portion, self.capture).holds)
         for portion in _portions(tokens):
             yield self._batch(portion, LifetimeWatch(portion).holds)
+
+    def _watch_of(self, objects: dict[int, Any]) -> ReferentWatch | NativeReferentWatch:
+        if native.fast_checks is None:
+            return ReferentWatch(list(objects.values()), self.capture)
+        links = chain.from_iterable(self._entries[key].links for key in objects)
+        return NativeReferentWatch(list(objects.values()), links, self.capture)
 
     def _batch(self, keys: Collection[int], check: Callable[[], bool]) -> Batch:
         return Batch(keys, chain.from_iterable(self._entries[key].links for key in keys), check)

@@ -9,12 +9,13 @@ from __future__ import annotations
 import gc
 import operator
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain, filterfalse, repeat
 from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind, StampGuard
+from keepstep.worker.process import native
 
 _SEPARATOR = (object(),)  # or an item could move unnoticed from the end of one list to the start of the next
 _COMPARISONS_BEFORE_GUARD = 2
@@ -67,6 +68,23 @@ class ReferentWatch:
             return False
         self._capture.held.append(found)
         return cpython.item_addresses(found) == self._signature
+
+
+class NativeReferentWatch:
+    """A `ReferentWatch` that builds no list of referents. It keeps alive only `links`, those that have nodes."""
+
+    def __init__(self, objects: list[Any], links: Iterable[int], capture: CaptureContext) -> None:
+        self._capture = capture
+        self._objects = cpython.item_addresses(objects)
+        self._links = array("Q", dict.fromkeys(links)).tobytes()
+        self._signature = native.fast_checks.signature(self._objects)
+
+    def holds(self) -> bool:
+        """Return whether the objects, which must be alive, are unchanged."""
+        is_same: bool = native.fast_checks.has_signature(
+            self._objects, self._signature, self._links, self._capture.held
+        )
+        return is_same
 
 
 class StampWatch:

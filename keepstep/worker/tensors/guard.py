@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from keepstep.worker.process import native
 from keepstep.worker.tensors.buffers import host_memory
 
 _WORD_BYTES = 8
@@ -114,6 +115,7 @@ class _MetadataGuard:
         self._answers = list(map(_ask_getters, compress(tensors, self._needs_getters)))
         self._levels: list[list[memoryview]] = []
         self._contents: list[bytes] | None = []
+        self._native: tuple[bytes, bytes, bytes] | None = None  # the ids, the spans and their contents
         if offsets is not None:
             self._read_fields(tensors, offsets)
 
@@ -134,12 +136,25 @@ class _MetadataGuard:
         pointers_match = map(operator.eq, chain(storage_pointers, impl_pointers), storages + impls)
         valid_levels = chain.from_iterable(compress([self._levels], map(all, [pointers_match])))
         self._contents = list(map(b"".join, valid_levels)) or None
+        if native.fast_checks is not None and self._contents is not None:
+            spans = array("Q")
+            for addresses, fields in zip((self._ids, impls, storages), offsets, strict=True):
+                spans.extend(word for address in addresses for word in (address + fields.start, len(fields)))
+            self._native = array("Q", self._ids).tobytes(), spans.tobytes(), b"".join(self._contents)
+            self._levels = []
 
-    def holds(self, tensors: list[Tensor]) -> bool:
-        if self._contents is None or self._autograd is None or list(map(id, tensors)) != self._ids:
+    def _has_same_fields(self, tensors: list[Tensor]) -> bool:
+        if self._native is not None:
+            ids, spans, contents = self._native
+            checks = native.fast_checks
+            return bool(checks.has_items(tensors, ids) and checks.has_memory(spans, contents))
+        if self._contents is None or list(map(id, tensors)) != self._ids:
             return False
         # This runs no bytecode, so it keeps the GIL. It stops at the first level that differs.
-        if not all(map(operator.eq, map(b"".join, self._levels), self._contents)):
+        return all(map(operator.eq, map(b"".join, self._levels), self._contents))
+
+    def holds(self, tensors: list[Tensor]) -> bool:
+        if self._autograd is None or not self._has_same_fields(tensors):
             return False
         if self._answers and list(map(_ask_getters, compress(tensors, self._needs_getters))) != self._answers:
             return False

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from keepstep.inputs.host_memory import room_for_copies_bytes
+from keepstep.worker.process import native
 from keepstep.worker.process.cuda_graphs import select_gpu, side_stream
 from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import checksums
@@ -163,15 +164,24 @@ class _HostSampler:
 
     def __init__(self, addresses: list[int], sizes_bytes: tuple[int, ...]) -> None:
         places = _sample_places(sizes_bytes)
-        starts = _index_tensor(addresses) - _FIRST_ADDRESS
-        self._indices = starts.index_select(0, places.blocks) + places.offsets
-        self._splitter = places.splitter
+        self.splitter = places.splitter
+        self._blocks = array("Q", addresses).tobytes(), array("Q", sizes_bytes).tobytes()
+        self._indices: Tensor | None = None
+        if native.fast_checks is None:
+            starts = _index_tensor(addresses) - _FIRST_ADDRESS
+            self._indices = starts.index_select(0, places.blocks) + places.offsets
 
-    def read(self) -> list[Segment]:
+    def read_joined(self) -> bytes:
+        if self._indices is None:
+            joined: bytes = native.fast_checks.sample(*self._blocks, SAMPLE_BYTES, _WHOLE_BYTES)
+            return joined
         # This tensor is not kept: a tool that inspects all live tensors would crash on it.
         address_space = torch.frombuffer(host_memory(_FIRST_ADDRESS, _ADDRESS_SPACE_BYTES), dtype=torch.uint8)
         gathered = address_space.index_select(0, self._indices)
-        return list(self._splitter.unpack(host_memory(gathered.data_ptr(), gathered.nbytes)))
+        return bytes(host_memory(gathered.data_ptr(), gathered.nbytes))
+
+    def read(self) -> list[Segment]:
+        return list(self.splitter.unpack(self.read_joined()))
 
 
 def _strided_bytes(block: Tensor | UntypedStorage, size_bytes: int, stride: int) -> Tensor:

@@ -5,6 +5,7 @@ import random
 import sys
 import threading
 import weakref
+from array import array
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 
+from keepstep.worker.process import native
 from keepstep.worker.tensors import guard
 from keepstep.worker.tensors.guard import TensorGuard, can_guard
 
@@ -112,15 +114,22 @@ def check_random_changes(seed, device="cpu", rounds=400):
     return effective
 
 
-@pytest.fixture(params=["memory", "getters"])
+@pytest.fixture
+def in_python(monkeypatch):
+    monkeypatch.setattr(native, "fast_checks", None)
+
+
+@pytest.fixture(params=["native", "memory", "getters"])
 def either_path(request, monkeypatch):
-    """Run a test as usual, and after a failed self-test."""
+    """Run a test as usual, without the extension, and after a failed self-test."""
+    if request.param == "memory":
+        request.getfixturevalue("in_python")
     if request.param == "getters":
         offsets = guard._find_offsets()
         too_short = offsets._replace(tensor_impl=offsets.tensor_impl[:-8])
         monkeypatch.setattr(guard, "_find_offsets", lambda: too_short)
     guard._field_offsets.cache_clear()
-    assert (guard._field_offsets() is not None) == (request.param == "memory")
+    assert (guard._field_offsets() is not None) == (request.param != "getters")
     yield
     guard._field_offsets.cache_clear()
 
@@ -166,7 +175,7 @@ def test_guard_of_a_sparse_tensor_never_holds(either_path):
         ("tensors[0].data = torch.ones(3)", 2),
     ],
 )
-def test_freed_objects_are_not_read(change, first_freed_level):
+def test_freed_objects_are_not_read(change, first_freed_level, in_python):
     tensors = [torch.ones(3)]
     fast = TensorGuard(tensors)
     exec(change)
@@ -175,8 +184,15 @@ def test_freed_objects_are_not_read(change, first_freed_level):
     assert not fast.holds(tensors)
 
 
+@pytest.mark.skipif(native.fast_checks is None, reason="the extension is not built")
+def test_extension_reads_nothing_after_a_difference():
+    word, unmapped = array("Q", [1]), 8
+    spans = array("Q", [word.buffer_info()[0], 8, unmapped, 8]).tobytes()
+    assert not native.fast_checks.has_memory(spans, bytes(16))
+
+
 @pytest.mark.slow
-def test_no_other_thread_runs_between_the_levels():
+def test_no_other_thread_runs_between_the_levels(in_python):
     """Another thread flips one byte, which both levels read. They can only match if it flips in between."""
     flag = bytearray(1)
     padding = bytes(2 << 20)  # from this size, `join` releases the GIL for items that are `bytes`
