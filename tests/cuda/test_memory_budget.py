@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 
 from keepstep.model_aware.state.buffers import Buffers
 from keepstep.model_aware.state.gradients import GradientSnapshot
-from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages import readings
 from keepstep.worker.mirror import trial
 from keepstep.worker.process.cuda_graphs import watch_captures
 from keepstep.worker.tensors.checksums import checksums
@@ -81,7 +81,7 @@ def read_large_tensors() -> None:
     on_host = [torch.randn(elements) for elements in (5, 5 << 20, 0, *[100_000] * 30)]
     on_gpu = [tensor.cuda() for tensor in on_host]
     with within_the_smallest_budget():
-        assert memory.read(on_gpu).values == list(map(bytes, memory.read(on_host).values))
+        assert readings.read(on_gpu).values == list(map(bytes, readings.read(on_host).values))
 
 
 def retry_a_step() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -81,7 +80,7 @@ class StorageVersions:
         if (description := storage_of(node)) is None or description[0] != "slot":
             return node
         slot = self._saved.header["next_slot"] + description[1]
-        self._added[slot] = dataclasses.replace(self._new_row(description[1]), slot=slot)
+        self._added[slot] = self._new_row(description[1])._replace(slot=slot)
         description = ("slot", slot, *description[2:])
         return node._replace(meta=description if node.kind == "storage" else (*node.meta[:4], description))
 

@@ -18,6 +18,7 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import Problem, end_protection_after
+from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox.inputs.watch import RankInputs
 from keepstep.transparent.unprotected import release_all
@@ -119,7 +120,9 @@ class RankSnapshots:
             # A verification reads tensors. While the GPU works, it is left to the barrier.
             if not device_wait.is_deferred:
                 self._verifier.verify_if_due()
-            record, problems = self._build_record(point, step, device_wait)
+            # Its temporaries would start collections, whose survivors count towards the next full one.
+            with collector_paused():
+                record, problems = self._build_record(point, step, device_wait)
         except Exception as error:  # protection may fail; training must not
             device_wait.finish_within_capture()  # a failed GPU is no fault of the capture
             end_protection_after(error, session)

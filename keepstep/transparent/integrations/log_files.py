@@ -11,6 +11,9 @@ from keepstep.transparent import notices
 from keepstep.transparent.external.api import ExternalResource
 from keepstep.transparent.external.service import integration_for
 from keepstep.transparent.journal.outputs import live_file_handlers
+from keepstep.transparent.process.unchanged import Unchanged
+from keepstep.worker.process import native
+from keepstep.worker.process.columns import column
 
 
 class LogFiles(ExternalResource):
@@ -22,9 +25,24 @@ class LogFiles(ExternalResource):
     module = "logging"
     consequence = "a replacement may write its log to other files"
     _targets = ("FileHandler",)
+    _loggers: Unchanged | None = None  # as of the last scan
+    _handlers: list[tuple[str, int, logging.FileHandler]]
+
+    def _attached(self) -> list[tuple[str, int, logging.FileHandler]]:
+        """Scan the hundreds of loggers only if one of them has changed."""
+        if native.fast_checks is None:
+            return list(_file_handlers())
+        if self._loggers is None or not self._loggers.holds():
+            manager = logging.root.manager
+            known = [logging.root, *manager.loggerDict.values()]
+            loggers = [logger for logger in known if isinstance(logger, logging.Logger)]
+            registry = [vars(manager), manager.loggerDict]
+            self._loggers = Unchanged([*registry, *map(vars, loggers), *column(loggers, "handlers")])
+            self._handlers = list(_file_handlers())
+        return self._handlers
 
     def describe_library(self) -> tuple[Any, ...]:
-        attached = list(_file_handlers())
+        attached = self._attached()
         indirect = [(None, type(handler).__qualname__, handler) for handler in _others(attached)]
         return tuple(
             (name, position, handler.baseFilename, handler.level, *_format(handler))

@@ -20,6 +20,7 @@ from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.inventory import Inventory
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.storages import StorageStore
 
 MAX_BYTES = 32 << 20
 COPY_ITEMS = 100_000  # copying a container touches its items, whose pages the worker shares with its parent
@@ -156,7 +157,7 @@ def _spawned_main_module() -> Iterator[None]:
         sys.modules[_SPAWNED_MAIN] = module
 
 
-class InlineStorages:
+class InlineStorages(StorageStore):
     """A `StorageStore` that names the inventory's objects, and puts the bytes of other tensors in the snapshot."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:

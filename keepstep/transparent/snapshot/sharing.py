@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from types import CodeType, FrameType, FunctionType
 from typing import Any
@@ -17,6 +17,7 @@ from typing import Any
 from keepstep.transparent.snapshot.images.nodes import HeapNode, Table, is_inline
 from keepstep.transparent.snapshot.images.pages import is_interned, pack
 from keepstep.transparent.snapshot.kinds.base import Scope
+from keepstep.worker.process import native
 
 _SHAREABLE = frozenset({str, bytes, tuple})
 # The children of other kinds are made for each description, so their addresses mean nothing.
@@ -30,10 +31,13 @@ _MAX_KNOWN_INTERNED = 4096
 _known_interned: dict[int, str] = {}  # by address; mostly the names of attributes
 
 
-def identities_of(kind: str, stored: Sequence[Any]) -> dict[int, Any] | None:
+def identities_of(kind: str, stored: list[Any]) -> dict[int, Any] | None:
     """Return `HeapNode.identities` for a node's children. They must stay alive for as long as the node is current."""
     if kind not in _RECORDED_KINDS:
         return None
+    if native.fast_checks is not None:
+        identities: dict[int, Any] = native.fast_checks.identities(stored, _INTERNED)
+        return identities
     return {
         index: _INTERNED if id(child) in _known_interned else _identity(child)
         for index, child in enumerate(stored)

@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Hashable, Mapping, Set
+from itertools import compress
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from torch import Tensor, UntypedStorage
+
+
+class OptimizerIds(NamedTuple):
+    """The ids of the objects about which a `StorageStore` has nothing new to say, for as long as it returns this tuple.
+
+    Attributes:
+        storages: Storages that stay alive and keep their descriptions, for which `describe` needs no tensors.
+        parameters: Tensors for which `owns_gradient` is True.
+    """
+
+    storages: Set[int] = frozenset()
+    parameters: Set[int] = frozenset()
+
+
+NO_OPTIMIZERS = OptimizerIds()
 
 
 class StorageStore(Protocol):
@@ -31,6 +47,14 @@ class StorageStore(Protocol):
         numpy array arrives as a uint8 tensor over its memory, and as the same storage in every capture.
         """
 
+    def describe_all(self, storages: list[UntypedStorage], viewers: list[list[Tensor]]) -> list[Hashable]:
+        """Return the result of `describe` for each storage and the tensors at its position in `viewers`."""
+        return [self.describe(storage, *tensors) for storage, tensors in zip(storages, viewers, strict=True)]
+
+    def optimizer_ids(self) -> OptimizerIds:
+        """Return the objects that a capture need not ask about one by one."""
+        return NO_OPTIMIZERS
+
     def assumed_arrays(self) -> tuple[Hashable, ...]:
         """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""
 
@@ -45,3 +69,18 @@ class StorageStore(Protocol):
             existing: This process's storage at the same path. It must be filled in place and returned if it
                 has the right size, because native code and numpy arrays may point into it.
         """
+
+
+class OutsideOptimizers:
+    """Selects from a list, whose items go with `storages`, those whose storages are no optimizer's."""
+
+    def __init__(self, storages: list[Any], store: StorageStore) -> None:
+        self._ids = store.optimizer_ids()
+        self._mask = [id(storage) not in self._ids.storages for storage in storages]
+
+    def is_current(self, store: StorageStore) -> bool:
+        """Return whether the optimizers still have the same storages."""
+        return store.optimizer_ids() is self._ids
+
+    def select(self, items: list[Any]) -> list[Any]:
+        return list(compress(items, self._mask))

@@ -11,16 +11,17 @@ still copies to host memory. It postpones each object whose description may hold
 from __future__ import annotations
 
 import functools
+import operator
 import sys
 import weakref
 from array import array
 from collections.abc import Callable, Collection, Iterator
-from itertools import chain
+from itertools import chain, compress, repeat
 from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.images.nodes import HeapNode, split_children
-from keepstep.transparent.snapshot.images.pages import NodePages, pack, unpack
+from keepstep.transparent.snapshot.images.pages import NodePages, pack, pack_all, unpack
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
     CaptureContext,
@@ -49,14 +50,17 @@ from keepstep.transparent.snapshot.watch import (
     NativeReferentWatch,
     ReferentWatch,
     StampWatch,
+    StorageWatch,
     referents,
 )
 from keepstep.worker.process import native
+from keepstep.worker.process.columns import assign, column
 
 # Like a watched object, one of these kinds is described without reading the elements of a tensor or an array.
 _EARLY_KINDS = frozenset(
     KINDS[name] for name in ("accumulator", "generator", "local", "scope", "tensor", "weak")
 )
+_STORAGES = KINDS["storage"]
 _MAX_PATIENCE = 256  # captures
 _REPORT_BUG = "Report this to Keepstep's maintainers."
 
@@ -66,7 +70,8 @@ class _Entry:
 
     Attributes:
         signature: The addresses of its referents, if it is watched.
-        stamp: Its kind and its result of `ObjectKind.stamps`, if it has one.
+        stamping_kind: Its kind, if it has a stamp.
+        stamp: Its result of `ObjectKind.stamps`.
         token: Returns the object while it lives, if its description holds for that long.
         pins: Objects that are kept alive so that their addresses are not reused.
         batchable_at: The capture from which it may join a batch. Each change multiplies the wait.
@@ -83,6 +88,7 @@ class _Entry:
         "pins",
         "signature",
         "stamp",
+        "stamping_kind",
         "token",
         "type_address",
     )
@@ -93,7 +99,8 @@ class _Entry:
         self.links: list[int] = []
         self.signature: bytes | None = None
         self.token: Callable[[], object] | None = None
-        self.stamp: tuple[ObjectKind, list[Any]] | None = None
+        self.stamping_kind: ObjectKind | None = None
+        self.stamp: object = None
         self.pins: object = None
         self.pinned = False
         self.patience, self.batchable_at = 0, 0
@@ -208,10 +215,12 @@ class HeapWalker:
             entry = entries.get(key)
             if entry is None:
                 self.added.add(key)
-            elif self._is_early and entry.stamp is not None and entry.stamp[0] not in _EARLY_KINDS:
+            elif (
+                self._is_early and entry.stamping_kind is not None and entry.stamping_kind not in _EARLY_KINDS
+            ):
                 self._postponed.append(key)
                 continue
-            if entry is None or not self._is_unchanged(obj, entry):
+            if entry is None or not (self._refresh_storage(obj, entry) or self._is_unchanged(obj, entry)):
                 entry = self._describe(key, obj, entry, births)
             elif self.number >= entry.batchable_at:
                 quiet[key] = obj
@@ -221,15 +230,24 @@ class HeapWalker:
                 links += entry.links
         return Visited(links, list(self._batches_of(quiet)) if len(quiet) >= MIN_BATCH_OBJECTS else [])
 
+    def _refresh_storage(self, obj: object, entry: _Entry) -> bool:
+        """Update the node of a known storage, and return True. Such a storage counts as quiet, whatever its bytes do."""
+        if entry.stamping_kind is not _STORAGES or entry.type_address != id(type(obj)):
+            return False
+        if (stamps := _STORAGES.stamps([obj], self.capture)) is None:
+            return False
+        if stamps != [entry.stamp]:
+            _update_storages(self._entries, self.nodes, [id(obj)], stamps)
+        return True
+
     def _is_unchanged(self, obj: object, entry: _Entry) -> bool:
         if entry.pinned:
             return True
         if entry.signature is not None:
             self.capture.held.append(found := referents(obj))
             return cpython.item_addresses(found) == entry.signature
-        if entry.stamp is not None:
-            kind, stamps = entry.stamp
-            return entry.type_address == id(type(obj)) and kind.stamps([obj], self.capture) == stamps
+        if (kind := entry.stamping_kind) is not None:
+            return entry.type_address == id(type(obj)) and kind.stamps([obj], self.capture) == [entry.stamp]
         return entry.token is not None and entry.token() is obj
 
     def _batches_of(self, quiet: dict[int, Any]) -> Iterator[Batch]:
@@ -242,9 +260,8 @@ class HeapWalker:
             entry = entries[key]
             if entry.pinned or entry.signature is not None:
                 watched[key] = obj
-            elif entry.stamp is not None:
-                kind, (stamp,) = entry.stamp
-                stamped.setdefault((kind, entry.type_address), {})[key] = stamp
+            elif entry.stamping_kind is not None:
+                stamped.setdefault((entry.stamping_kind, entry.type_address), {})[key] = entry.stamp
             else:
                 tokens[key] = entry.token
         for portion in _portions(watched):
@@ -254,7 +271,11 @@ class HeapWalker:
                 yield self._batch(portion, watch.holds)
         for (kind, type_address), stamps in stamped.items():
             for portion in _portions(stamps):
-                yield self._batch(portion, StampWatch(kind, type_address, portion, self.capture).holds)
+                if kind is _STORAGES:
+                    put = functools.partial(_update_storages, self._entries, self.nodes)
+                    yield self._batch(portion, StorageWatch(type_address, portion, self.capture, put).holds)
+                else:
+                    yield self._batch(portion, StampWatch(kind, type_address, portion, self.capture).holds)
         for portion in _portions(tokens):
             yield self._batch(portion, LifetimeWatch(portion).holds)
 
@@ -270,6 +291,7 @@ class HeapWalker:
     def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry | None:
         """Update the object's node and entry. Returns None if that must wait for the late phase."""
         watched: list[Any] | None = None
+        stamping_kind = None
         stamp = None
         if entry is not None and entry.type_address != id(type(obj)) and key not in self.capture.bulk.tracked:
             self.capture.bulk.exact.discard(key)  # that was about a dead object at this address
@@ -288,8 +310,9 @@ class HeapWalker:
                 # A pool is checked between the phases, even if its container has since become small.
                 if self._is_early and (not is_plain or key in self.capture.bulk.tracked):
                     return None
-                if entry is not None and (value := kind.stamps([obj], self.capture)) is not None:
-                    stamp = kind, value
+                if entry is not None and (stamps := kind.stamps([obj], self.capture)) is not None:
+                    stamping_kind = kind
+                    [stamp] = stamps
                 description = self._completed(obj, kind.describe(obj, self.capture))
             if entry is None or entry.name != description.name:
                 self.added.add(key)  # an object with another class is no longer restored in place
@@ -314,9 +337,14 @@ class HeapWalker:
             known = isinstance(error, UncopyableError)
             why = (error.reason, error.fix) if known else (f"it cannot be captured ({error!r})", _REPORT_BUG)  # type: ignore[attr-defined]
             description = Description("problem", type_name(type(obj)), why)
-            entry, stored, links, stamp = _Entry(description.name, self.number), [], [], None
+            entry = _Entry(description.name, self.number)
+            stored, links = [], []
+            stamping_kind = stamp = None
             node = pack(("problem", description.name, why, [], entry.born, None))
-        self._entries[key], entry.links, entry.stamp = entry, links, stamp
+        self._entries[key] = entry
+        entry.links = links
+        entry.stamping_kind = stamping_kind
+        entry.stamp = stamp
         entry.kind, entry.type_address = description.kind, id(type(obj))
         self.nodes.put(key, node)
         self.capture.held += description.children, description.held
@@ -364,8 +392,10 @@ class HeapWalker:
         validity = description.validity
         changed = entry.signature is not None or entry.token is not None
         entry.signature = entry.token = entry.pins = None
-        if entry.stamp is not None:
-            entry.pins = description.children if entry.stamp[0].makes_children else stored
+        if entry.stamping_kind is not None:
+            entry.pins = (
+                description.children if entry.stamping_kind.makes_children else _inline_values(stored)
+            )
             entry.delay_batching(self.number, has_changed=True)
         if validity is Validity.CAPTURE:
             return
@@ -379,7 +409,8 @@ class HeapWalker:
                 if validity is Validity.ATTRIBUTES:
                     entry.token = functools.partial(_if_unextended, entry.token, len(namespace_of(obj)))
         elif watched is not None and set(map(id, watched)).issuperset(entry.links):
-            entry.signature, entry.pins = cpython.item_addresses(watched), (stored, description.meta)
+            entry.signature = cpython.item_addresses(watched)
+            entry.pins = _inline_values(stored), description.meta
             entry.delay_batching(self.number, has_changed=changed)
 
     def _rename(self, named: dict[int, Any]) -> None:
@@ -391,7 +422,8 @@ class HeapWalker:
         """Have the objects at `keys` described again."""
         for key in keys & self._entries.keys():
             entry = self._entries[key]
-            entry.signature, entry.stamp, entry.token, entry.pinned = None, None, None, False
+            entry.signature = entry.stamping_kind = entry.stamp = entry.token = None
+            entry.pinned = False
         self._traversal.invalidate(keys)
 
     def _remove(self, keys: set[int]) -> None:
@@ -410,6 +442,23 @@ class HeapWalker:
                 del table[key]
         for key in keys:
             del self._entries[key]
+
+
+def _update_storages(
+    entries: dict[int, _Entry], nodes: NodePages, keys: list[int], descriptions: list[Any]
+) -> None:
+    """Do what `_describe` would do for known storages, such as a batch norm's statistics, whose bytes have changed."""
+    changed = list(map(entries.__getitem__, keys))
+    assign(changed, "stamp", descriptions)
+    kinds = repeat("storage")
+    children: Iterator[list[Any]] = repeat([])
+    fields = zip(kinds, kinds, descriptions, children, column(changed, "born"), repeat(None), strict=False)
+    nodes.replace_all(keys, pack_all(fields))
+
+
+def _inline_values(stored: list[Any]) -> tuple[Any, ...]:
+    """Leave out the list that stands for each link. Kept in every step, these would bring on full garbage collections."""
+    return tuple(compress(stored, map(operator.is_not, map(type, stored), repeat(list))))
 
 
 def _has_grown(entries: dict[int, _Entry], key: int) -> bool:

@@ -15,7 +15,10 @@ from typing import Any
 
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind, StampGuard
+from keepstep.transparent.snapshot.kinds.tensors import Storages
+from keepstep.transparent.snapshot.storages import OutsideOptimizers
 from keepstep.worker.process import native
+from keepstep.worker.process.columns import where
 
 _SEPARATOR = (object(),)  # or an item could move unnoticed from the end of one list to the start of the next
 _COMPARISONS_BEFORE_GUARD = 2
@@ -116,6 +119,49 @@ class StampWatch:
             self._next_guard_at *= 2
             self._guard = self._kind.guard(objects, self._capture)
         return self._kind.stamps(objects, self._capture) == self._stamps
+
+
+class StorageWatch:
+    """Keeps the nodes of storages up to date. They have no links, so a change need not dissolve their batch.
+
+    Args:
+        on_change: Gets the addresses and the new descriptions of the storages that have changed.
+    """
+
+    def __init__(
+        self,
+        type_address: int,
+        stamps: dict[int, object],
+        capture: CaptureContext,
+        on_change: Callable[[list[int], list[object]], None],
+    ) -> None:
+        self._type_address = type_address
+        self._objects = array("Q", stamps)
+        self._stamps = dict(stamps)
+        self._capture = capture
+        self._on_change = on_change
+        self._outside_optimizers: OutsideOptimizers | None = None
+
+    def holds(self) -> bool:
+        """Update the nodes, and return False if that was not possible. The objects must be alive."""
+        capture = self._capture
+        storages = cpython.objects_at(self._objects)
+        if not capture.with_storages or set(map(id, map(type, storages))) != {self._type_address}:
+            return False
+        capture.memory.storages += storages
+        if self._outside_optimizers is not None and self._outside_optimizers.is_current(capture.storages):
+            storages = self._outside_optimizers.select(storages)
+        else:
+            self._outside_optimizers = OutsideOptimizers(storages, capture.storages)
+        if storages:
+            self._update(list(map(id, storages)), Storages.descriptions(storages, capture))
+        return True
+
+    def _update(self, keys: list[int], descriptions: list[object]) -> None:
+        has_changed = list(map(operator.ne, descriptions, map(self._stamps.__getitem__, keys)))
+        if any(has_changed):
+            self._stamps.update(zip(keys, descriptions, strict=True))
+            self._on_change(where(keys, has_changed), where(descriptions, has_changed))
 
 
 class LifetimeWatch:

@@ -17,7 +17,7 @@ from keepstep.transparent.tensors.optim.traits import note_parameters, parameter
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.restoring.rebuild import MIRRORED
 from keepstep.transparent.tensors.serving.served_state import ServedState
-from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages import pages, readings
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.storages.slots import StorageEntry, StorageFlag
 from keepstep.worker.tensors.shard import shard_identity
@@ -75,14 +75,18 @@ class Capturer:
 
     def survey(self, *, updated: bool = False) -> tuple[OptimizerValues, StorageLayout]:
         """Return the optimizers' current values and storages."""
-        values, layout = OptimizerValues(self._commit_points.alive()), self.layout
-        if layout is None or not layout.covers(values):
-            self.layout = StorageLayout(values)
-            self._served.slots.forget(self.layout.by_storage)
+        alive = self._commit_points.alive()
+        layout = self.layout
+        if layout is None or (values := layout.guarded_values(alive)) is None:
+            values = OptimizerValues(alive)
+            if layout is None or not layout.covers(values):
+                self.layout = StorageLayout(values)
+                self._served.slots.forget(self.layout.by_storage)
         assert self.layout is not None
         self.states = values.states
         if updated:
-            self._updates_in_place = self.layout.addresses == self._addresses
+            addresses = self.layout.addresses
+            self._updates_in_place = addresses is self._addresses or addresses == self._addresses
             before = values.opaque if self._opaque is None else self._opaque
             changed = (one for key, one in values.opaque.items() if before.get(key) != one)
             self._uncarried = next(changed, ("", 0))[0]
@@ -152,10 +156,10 @@ class Capturer:
                     if logged and peers.is_alone and slots.has_reached(served_state.gradients.storages)
                     else ()
                 )
-                memory.fetch([samples, gradient_samples, *review, *slots.start_reading(in_log)])
+                readings.fetch([samples, gradient_samples, *review, *slots.start_reading(in_log)])
                 served_state.retention.review(review)
-                digests = layout.digests(samples.values)
-                digests |= served_state.gradients.digests(self.stepping, gradient_samples.values)
+                digests = layout.digests(samples)
+                digests |= served_state.gradients.digests(self.stepping, gradient_samples)
                 unconfirmed = slots.unconfirmed() if peers.can_compare() else []
                 compared = slots.comparable() if due else unconfirmed
                 slot_pages = slots.finish_reading(compared)

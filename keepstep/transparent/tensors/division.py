@@ -9,6 +9,7 @@ from __future__ import annotations
 import weakref
 import zlib
 from collections.abc import Collection, Mapping, Sequence
+from itertools import chain, count
 
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
@@ -93,9 +94,7 @@ class Division:
     ) -> None:
         self._optimizers = mirrored_optimizers(alive)
         self.logged = updated_by(zero.local_optimizer(stepping))
-        mirrored = {
-            id(parameter) for member in self._optimizers.values() for parameter in parameters_of(member)
-        }
+        mirrored = set(map(id, chain.from_iterable(map(parameters_of, self._optimizers.values()))))
         overwritten = _overwritten_by_broadcast(layout, stepping, mirrored)
         if scratch:
             overwritten |= {
@@ -118,8 +117,8 @@ class Division:
         """Return the parameters' indices in the order of each optimizer's `state`, unless a rebuild gives that."""
         orders = {}
         for name, optimizer in self._optimizers.items():
-            indices = {id(one): index for index, one in enumerate(parameters_of(optimizer))}
-            order = [indices[id(key)] for key in optimizer.state if id(key) in indices]
+            indices = dict(zip(map(id, parameters_of(optimizer)), count()))
+            order = list(map(indices.__getitem__, filter(indices.__contains__, map(id, optimizer.state))))
             if order != sorted(order) or hides_parameters(optimizer):
                 orders[name] = order
         return orders

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Hashable, Mapping
+from itertools import repeat
 from typing import Any
 
 from torch import Tensor, UntypedStorage
 
+from keepstep.transparent.snapshot.storages import NO_OPTIMIZERS, OptimizerIds
 from keepstep.transparent.tensors.capture import Capturer
 from keepstep.transparent.tensors.optim import scratch_buffers
 from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
@@ -14,10 +17,12 @@ from keepstep.transparent.tensors.serving.served_state import ServedState
 from keepstep.transparent.tensors.state_restore import StateRestore
 from keepstep.transparent.tensors.storages.layout import StorageRole, has_storage
 from keepstep.transparent.tensors.storages.slots import StorageFlag
-from keepstep.worker.tensors.buffers import host_memory
+from keepstep.worker.process.columns import column, unless, where
+from keepstep.worker.tensors.buffers import host_blocks, host_memory
 from keepstep.worker.tensors.tensors import local_tensor
 
 SMALL_BYTES = 4 << 10  # a smaller CPU storage is its own description
+_MIN_BULK_STORAGES = 4  # fewer are described faster one by one
 
 
 class HeapStorages:
@@ -93,12 +98,54 @@ class HeapStorages:
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
         return slots.reach(storage, tensor, aliases=aliases).description
 
+    def describe_all(self, storages: list[UntypedStorage], viewers: list[list[Tensor]]) -> list[Hashable]:
+        """Return the result of `describe` for each storage and the tensors at its position in `viewers`."""
+        keys = list(map(id, storages))
+        found = self._describe_usual(storages, viewers) if self._are_usual(keys) else {}
+        if len(found) == len(keys):
+            return list(map(found.__getitem__, keys))
+        rows = zip(keys, storages, viewers, strict=True)
+        return [found.get(key) or self.describe(storage, *tensors) for key, storage, tensors in rows]
+
+    def _are_usual(self, keys: list[int]) -> bool:
+        """Return whether these are many storages of a capture, and none is an optimizer's, a gradient's or scratch."""
+        layout = self._capturer.layout
+        if len(keys) < _MIN_BULK_STORAGES or layout is None:
+            return False
+        if self._restore.current is not None or not self._capturer.active:
+            return False
+        special = (layout.by_storage, self._scratch, self._served.gradients.storages)
+        return all(table.keys().isdisjoint(keys) for table in special)
+
+    def _describe_usual(
+        self, storages: list[UntypedStorage], viewers: list[list[Tensor]]
+    ) -> dict[int, Hashable]:
+        """Describe, by id, the small storages on the CPU, and the known slots that one tensor views."""
+        tensors = list(map(operator.itemgetter(0), viewers))
+        sizes_bytes = list(map(UntypedStorage.nbytes, storages))
+        is_small = map(range(1, SMALL_BYTES + 1).__contains__, sizes_bytes)
+        is_own_description = list(map(operator.and_, is_small, column(tensors, "is_cpu")))
+        small = where(storages, is_own_description)
+        blocks = host_blocks(map(UntypedStorage.data_ptr, small), where(sizes_bytes, is_own_description))
+        descriptions = zip(repeat("bytes"), map(memoryview.tobytes, blocks))
+        found: dict[int, Hashable] = dict(zip(map(id, small), descriptions, strict=True))
+        has_aliases = map(operator.gt, map(len, viewers), repeat(1))
+        is_left_out = list(map(operator.or_, is_own_description, has_aliases))
+        return found | self._served.slots.reach_known(
+            unless(storages, is_left_out), unless(tensors, is_left_out)
+        )
+
     def _describe_scratch(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Give each range that is still needed a slot of its own."""
         ranges = self._scratch[id(storage)]
         parts = self._scratch_parts.setdefault(id(storage), [storage[start:stop] for start, stop in ranges])
         slots = tuple(self._served.slots.reach(part, tensor).slot for part in parts)
         return (scratch_buffers.SCRATCH, storage.device.type, storage.nbytes(), tuple(ranges), slots)
+
+    def optimizer_ids(self) -> OptimizerIds:
+        """Return the ids of the optimizers' storages and parameters. A new layout has a new tuple."""
+        layout = self._capturer.layout
+        return NO_OPTIMIZERS if layout is None or self._restore.current is not None else layout.ids
 
     def assumed_arrays(self) -> tuple[Hashable, ...]:
         """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""

@@ -12,18 +12,18 @@ from torch.optim import Optimizer
 
 from keepstep import gpu_waits
 from keepstep.core.worker.events import ServeState
+from keepstep.transparent.process.collector import collector_paused
 from keepstep.transparent.tensors.optim import traits
 from keepstep.transparent.tensors.serving.served_state import (
     ServedTensors,
     UpdateValues,
-    used_generators,
 )
 from keepstep.transparent.tensors.serving.source import TensorSource
+from keepstep.transparent.tensors.serving.update_generators import GlobalGenerators
 from keepstep.transparent.tensors.state_part import StateContext, TensorStatePart
 from keepstep.transparent.tensors.storages import memory
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 from keepstep.worker.process.cuda_graphs import is_capturing
-from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
@@ -43,6 +43,7 @@ class StateServing(TensorStatePart):
         self.missing_gradients: Sequence[str] = ()
         self._update: UpdateValues | None = None  # during an update
         self._generators: dict[str, Any] = {}
+        self._global_generators = GlobalGenerators()
 
     def before_update(self) -> None:
         """Call after the commit barrier. Withdraws any offer."""
@@ -60,15 +61,17 @@ class StateServing(TensorStatePart):
         """Remember the values that the update starts from. Hold the lock."""
         self._served.slots.hold()
         before = {owner: {**tree, "state": {}} for owner, tree in values.trees.items()}
-        self._update, self._generators = UpdateValues(digests, before=before), rng.capture()
+        self._update = UpdateValues(digests, before=before)
+        self._generators = self._global_generators.capture()
 
     def after_update(self, optimizer: Optimizer) -> None:
         """Call right after the update, before `BlockEnded`."""
         update, self._update = self._update, None
         if update is None:
             return
-        update.generators = used_generators(self._generators)
-        with self._served.lock:
+        update.generators = self._global_generators.used_since(self._generators)
+        # What the survey and the gradients allocate is freed again at once, and should start no collection.
+        with self._served.lock, collector_paused():
             update.after, layout = self._capturer.survey(updated=True)
             if traits.defers_update(optimizer):
                 self._expect_update(optimizer, layout)

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import operator
+import os
+from collections.abc import Iterable
+from itertools import repeat
 
 import torch
 
@@ -46,3 +50,26 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
 def host_memory(address: int, size_bytes: int) -> memoryview:
     """Return a view of host memory. The caller keeps the memory alive."""
     return _ADDRESS_SPACE[address - 1 : address - 1 + size_bytes] if size_bytes else memoryview(b"")
+
+
+def host_blocks(addresses: Iterable[int], sizes_bytes: Iterable[int]) -> list[memoryview]:
+    """Return the `host_memory` of many blocks."""
+    starts = list(map(operator.sub, addresses, repeat(1)))
+    stops = map(operator.add, starts, sizes_bytes)
+    return list(map(_ADDRESS_SPACE.__getitem__, map(slice, starts, stops)))
+
+
+def readable_bytes(address: int, size_bytes: int) -> bytes:
+    """Return a few bytes at any address, or none if they are not all mapped.
+
+    A system call fails at unmapped memory, where a direct read would crash.
+    """
+    reader, writer = os.pipe()
+    try:
+        is_whole = os.write(writer, host_memory(address, size_bytes)) == size_bytes
+        return os.read(reader, size_bytes) if is_whole else b""
+    except OSError:
+        return b""
+    finally:
+        os.close(reader)
+        os.close(writer)

@@ -15,10 +15,16 @@ from keepstep.worker.tensors.tensor_bytes import host_bytes
 
 def capture() -> dict[str, Any]:
     """Return a copy of the state of every global generator, by name."""
-    state = generators.host_state()
-    if torch.cuda.is_initialized():
-        state["cuda"] = torch.cuda.get_rng_state()
-    return state
+    return generators.host_state() | _device_state()
+
+
+def torch_states() -> dict[str, Any]:
+    """Return the part of `capture` that is PyTorch's."""
+    return {"torch": torch.get_rng_state()} | _device_state()
+
+
+def _device_state() -> dict[str, Any]:
+    return {"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {}
 
 
 def restore(state: dict[str, Any]) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import operator
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
+
+from keepstep.worker.tensors.version_counters import own_versions
 
 
 def local_tensor(tensor: Tensor) -> Tensor:
@@ -55,19 +56,11 @@ def version(tensor: Tensor) -> int:
     return -1 if part.is_inference() else part._version
 
 
-_plain_version = operator.attrgetter("_version")
-
-
 def versions(tensors: list[Tensor], *, plain: bool) -> list[int]:
     """Return the `version` of each tensor. `plain` promises that none is a DTensor, which enables a fast
     path.
     """
-    if plain:
-        try:
-            return list(map(_plain_version, tensors))
-        except RuntimeError:  # an inference tensor has no version
-            pass
-    return [version(tensor) for tensor in tensors]
+    return own_versions(tensors) if plain else [version(tensor) for tensor in tensors]
 
 
 def dtype_named(name: str) -> torch.dtype:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
+from keepstep.worker.process import native
+
 _SCALARS = frozenset({type(None), bool, int, float, complex, type(...)})
 MAX_INLINE_TEXT = 8192
 _MAX_INLINE_ITEMS, _MAX_INLINE_DEPTH = 16, 3
@@ -59,6 +61,10 @@ def is_inline(value: object, depth: int = 0) -> bool:
 
 def split_children(children: Iterable[Any]) -> tuple[list[Any], list[int]]:
     """Return `children` in the form that a node stores, and the keys among them."""
+    if native.fast_checks is not None:
+        limits = MAX_INLINE_TEXT, _MAX_INLINE_ITEMS, _MAX_INLINE_DEPTH
+        parts: tuple[list[Any], list[int]] = native.fast_checks.split_children(children, *limits)
+        return parts
     stored, links = [], []
     for child in children:
         cls = type(child)

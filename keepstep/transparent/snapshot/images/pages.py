@@ -8,8 +8,10 @@ with the number of captures. A node in a later page replaces the one in an earli
 from __future__ import annotations
 
 import marshal
+import operator
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import compress, repeat
 from types import CodeType
 from typing import Any
 
@@ -22,6 +24,11 @@ _MAX_QUIET_NODES, _MAX_QUIET_BYTES = 64, 8 << 10
 def pack(value: Any) -> bytes:
     """Encode plain values. Equal bytes mean equal values of equal types, which `==` does not tell."""
     return marshal.dumps(value, _FORMAT)
+
+
+def pack_all(values: Iterable[Any]) -> list[bytes]:
+    """Return the result of `pack` for each value."""
+    return list(map(marshal.dumps, values, repeat(_FORMAT)))
 
 
 def pack_code(code: CodeType) -> bytes:
@@ -67,6 +74,13 @@ class NodePages:
             self._current[key] = self._changed[key] = node
             self._live_bytes += len(node) - len(old)
 
+    def replace_all(self, keys: list[int], nodes: list[bytes]) -> None:
+        """Like `put`, for many nodes that exist and have changed."""
+        self._live_bytes += sum(map(len, nodes)) - sum(map(len, map(self._current.__getitem__, keys)))
+        changed = dict(zip(keys, nodes, strict=True))
+        self._current.update(changed)
+        self._changed.update(changed)
+
     def remove(self, keys: Iterable[int]) -> None:
         """Forget nodes. Settled pages may keep them, because decoding starts at the root."""
         for key in keys:
@@ -80,7 +94,9 @@ class NodePages:
         if not self._settled:
             self._settle(changed)
             return [self._settled[0].data]
-        quiet = {key: node for key, node in self._recent.items() if key not in changed}
+        quiet = dict(
+            compress(self._recent.items(), map(operator.not_, map(changed.__contains__, self._recent)))
+        )
         if len(quiet) > _MAX_QUIET_NODES or sum(map(len, quiet.values())) > _MAX_QUIET_BYTES:
             self._settle(quiet)
             quiet = {}

@@ -6,11 +6,14 @@ import csv
 import decimal
 import locale
 import logging
+import operator
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
+
+from keepstep.worker.process.columns import column
 
 # The getter and setter of each flag in `torch._C`. A build may lack some.
 _TORCH_FLAGS = (
@@ -59,16 +62,24 @@ class NativeSettings:
             self._settings.update(_numpy_settings(numpy))
         if (torch := sys.modules.get("torch")) is not None:
             self._settings.update(_torch_settings(torch))
+        self._readers = column(self._settings.values(), "read")
         self._initial = {name: _read(setting) for name, setting in self._settings.items()}
         self._changed: set[str] = set()  # at any time, so that the next replacement gets them too
 
     def capture(self) -> dict[str, Any]:
         """Return the changed settings by name."""
-        changes = {}
-        for name, setting in self._settings.items():
-            value = _read(setting)
-            if value != self._initial[name] or name in self._changed:
-                changes[name] = value
+        try:
+            values = list(map(operator.call, self._readers))
+        except RuntimeError:
+            values = list(map(_read, self._settings.values()))
+        now = dict(zip(self._settings, values, strict=True))
+        if not self._changed and now == self._initial:
+            return {}
+        changes = {
+            name: value
+            for name, value in now.items()
+            if value != self._initial[name] or name in self._changed
+        }
         self._changed.update(changes)
         return changes
 
@@ -87,12 +98,12 @@ class LogLevels:
     def __init__(self) -> None:
         known = list(logging.root.manager.loggerDict.values())
         self._loggers = [logging.root, *(logger for logger in known if isinstance(logger, logging.Logger))]
-        self._seen = [logger.level for logger in self._loggers]
+        self._seen = column(self._loggers, "level")
         self._changes: dict[str, int] = {}
 
     def capture(self) -> dict[str, int]:
         """Return the levels that have changed at any time, by the logger's name."""
-        if (levels := [logger.level for logger in self._loggers]) != self._seen:
+        if (levels := column(self._loggers, "level")) != self._seen:
             rows = zip(self._loggers, self._seen, levels, strict=True)
             self._changes.update({logger.name: level for logger, seen, level in rows if level != seen})
             self._seen = levels

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Protocol
@@ -13,6 +14,7 @@ from keepstep.transparent.snapshot.large_data.bulk import Bulk
 from keepstep.transparent.snapshot.modules import is_user_namespace, type_name
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.views.survey import MemorySurvey
+from keepstep.worker.process.columns import run_all
 
 
 class Validity(enum.Enum):
@@ -117,7 +119,7 @@ class CaptureContext:
     unread: Callable[[dict[str, Any]], dict[str, Any]] = dict
     class_dicts: dict[int, str] = field(default_factory=dict)
     held: list[object] = field(default_factory=list)
-    viewers: dict[int, list[Any]] = field(default_factory=dict)
+    viewers: defaultdict[int, list[Any]] = field(default_factory=lambda: defaultdict(list))
     array_tensors: dict[int, Any] = field(default_factory=dict)
     memory: MemorySurvey = field(init=False)
 
@@ -126,8 +128,7 @@ class CaptureContext:
 
     def add_viewers(self, storages: Iterable[Any], tensors: Iterable[Any]) -> None:
         """Note that each tensor views the storage at its position."""
-        for key, tensor in zip(map(id, storages), tensors, strict=True):
-            self.viewers.setdefault(key, []).append(tensor)
+        run_all(map(list.append, map(self.viewers.__getitem__, map(id, storages)), tensors))
 
     def is_users(self, namespace: dict[str, Any]) -> bool:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))

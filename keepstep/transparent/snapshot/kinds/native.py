@@ -14,6 +14,7 @@ import gc
 import itertools
 import operator
 import pkgutil
+import random
 import re
 import warnings
 import weakref
@@ -522,6 +523,18 @@ class WithRule(ObjectKind):
     """An object that has a `SnapshotRule`."""
 
     always_matched = True
+    makes_children = True
+
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        """Stamp Python's generators. Every script has one, whose state is slow to describe and seldom changes."""
+        # A restore may write to the children that a stamp would keep.
+        if type(objects[0]) is not random.Random or not capture.with_storages:
+            return None
+        attributes = list(map(vars, objects))
+        if any(own.keys() != {"gauss_next"} for own in attributes):
+            return None
+        rows = zip(objects, attributes, strict=True)
+        return [(cpython.native_fields(generator), id(own), own["gauss_next"]) for generator, own in rows]
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         rule = _rule(type(obj))

@@ -7,7 +7,7 @@ import gc
 import operator
 import sys
 from collections.abc import Sequence
-from itertools import compress, filterfalse, repeat
+from itertools import chain, filterfalse
 from typing import Any
 
 from keepstep.transparent.process import cpython
@@ -29,10 +29,12 @@ from keepstep.transparent.snapshot.kinds.graphs import (
 )
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.rules import UncopyableError
-from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.snapshot.storages import OutsideOptimizers, StorageStore
+from keepstep.worker.process.columns import are_present, column, where
 
 _HEAD = 4  # a tensor's first children: its class, its attributes, its gradient and its hooks
 _FORMS_WITH_ATTRIBUTES = ("dense", "meta", "sharded")
+_DTENSOR = "torch.distributed.tensor.DTensor"
 _SHARDED_TENSOR = "torch.distributed._shard.sharded_tensor.api.ShardedTensorBase"
 _COMPONENTS = {
     "torch.sparse_coo": ("_indices", "_values"),
@@ -62,10 +64,13 @@ def _gradient(leaf: Any, storages: StorageStore) -> Any:
 def _heap_holds_gradient(leaves: list[Any], storages: StorageStore) -> bool:
     """Return whether `_gradient` would find one for any of the tensors."""
     gradients = list(map(_GRADIENT, leaves))
-    has_gradient = list(map(operator.is_not, gradients, repeat(None)))
-    if any(map(_IS_SPARSE, compress(gradients, has_gradient))):
+    has_gradient = are_present(gradients)
+    if any(map(_IS_SPARSE, where(gradients, has_gradient))):
         return True
-    return not all(map(storages.owns_gradient, compress(leaves, has_gradient)))
+    owners = where(leaves, has_gradient)
+    if set(map(id, owners)) <= storages.optimizer_ids().parameters:
+        return False
+    return not all(map(storages.owns_gradient, owners))
 
 
 def _stamped_gradients(tensors: list[Any], storages: StorageStore) -> list[Any] | None:
@@ -119,8 +124,8 @@ def from_bytes(dtype: str, shape: tuple[int, ...], data: bytes) -> Any:
     return tensor
 
 
-class _DenseLeafGuard:
-    """Stands for the stamps of dense leaves whose gradients are not in the heap, such as parameters."""
+class _LeafGuard:
+    """Stands for the stamps of leaves whose gradients are not in the heap, such as parameters."""
 
     def __init__(self, tensors: list[Any]) -> None:
         from keepstep.worker.tensors.guard import TensorGuard
@@ -128,26 +133,61 @@ class _DenseLeafGuard:
         self._metadata = TensorGuard(tensors)
         self._attributes = self._describe_attributes(tensors, [])
 
-    @staticmethod
-    def _describe_attributes(tensors: list[Any], held: list[Any]) -> tuple[bytes, list[bool]]:
+    def _describe_attributes(self, tensors: list[Any], held: list[Any]) -> object:
+        """Return a value that changes with the attributes, and keep in `held` what the nodes refer to."""
+        raise NotImplementedError
+
+    def _holds(self, tensors: list[Any], capture: CaptureContext) -> bool:
+        return (
+            self._describe_attributes(tensors, capture.held) == self._attributes
+            and self._metadata.holds(tensors)
+            and not _heap_holds_gradient(tensors, capture.storages)
+        )
+
+
+class _DenseLeafGuard(_LeafGuard):
+    """The guard of tensors whose nodes refer to their attribute dicts and their storages."""
+
+    _outside_optimizers: OutsideOptimizers | None = None
+
+    def _describe_attributes(self, tensors: list[Any], held: list[Any]) -> object:
         attributes = list(map(vars, tensors))
         held.append(referents := attributes + gc.get_referents(*tensors))
         return cpython.item_addresses(referents), list(map(bool, attributes))
 
     def __call__(self, tensors: list[Any], capture: CaptureContext) -> bool:
         torch = _torch()
+        # The store keeps the optimizers' storages alive, and needs no tensors to describe them.
+        selection = self._outside_optimizers
+        if selection is not None and not selection.is_current(capture.storages):
+            selection = None
+        viewers = tensors if selection is None else selection.select(tensors)
         with torch._C.DisableTorchFunction():
             try:
                 # Before the check, or another thread could free a storage that the walk then visits.
-                capture.held.append(storages := list(map(torch.Tensor.untyped_storage, tensors)))
+                capture.held.append(storages := list(map(torch.Tensor.untyped_storage, viewers)))
             except RuntimeError:  # a sparse tensor has none
                 return False
-            if self._describe_attributes(tensors, capture.held) != self._attributes:
+            if not self._holds(tensors, capture):
                 return False
-            if not self._metadata.holds(tensors) or _heap_holds_gradient(tensors, capture.storages):
-                return False
-        capture.add_viewers(storages, tensors)
+        capture.add_viewers(storages, viewers)
+        self._outside_optimizers = selection or OutsideOptimizers(storages, capture.storages)
         return True
+
+
+class _DistributedLeafGuard(_LeafGuard):
+    """The guard of DTensors. Their nodes have the attributes themselves, and refer to their local tensors."""
+
+    def _describe_attributes(self, tensors: list[Any], held: list[Any]) -> object:
+        attributes = list(map(vars, tensors))
+        items = chain.from_iterable(chain.from_iterable(map(dict.items, attributes)))
+        referents = [*attributes, *items, *column(tensors, "_local_tensor"), *gc.get_referents(*tensors)]
+        held.append(referents)
+        return cpython.item_addresses(referents), list(map(len, attributes))
+
+    def __call__(self, tensors: list[Any], capture: CaptureContext) -> bool:
+        with _torch()._C.DisableTorchFunction():
+            return self._holds(tensors, capture)
 
 
 class Tensors(ObjectKind):
@@ -162,7 +202,7 @@ class Tensors(ObjectKind):
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
         torch, cls = _torch(), type(objects[0])
         is_dense = cls is torch.nn.Parameter or cls is torch.Tensor
-        if not is_dense and type_name(cls) != "torch.distributed.tensor.DTensor":
+        if not is_dense and type_name(cls) != _DTENSOR:
             return None
         with torch._C.DisableTorchFunction():
             if (gradients := _stamped_gradients(objects, capture.storages)) is None:
@@ -190,12 +230,13 @@ class Tensors(ObjectKind):
 
     def guard(self, objects: list[Any], capture: CaptureContext) -> StampGuard | None:
         torch = _torch()
-        if type(objects[0]) not in (torch.nn.Parameter, torch.Tensor):
+        is_dense = type(objects[0]) in (torch.nn.Parameter, torch.Tensor)
+        if not is_dense and type_name(type(objects[0])) != _DTENSOR:
             return None
         with torch._C.DisableTorchFunction():
             if not all(map(_IS_LEAF, objects)) or _heap_holds_gradient(objects, capture.storages):
                 return None
-        return _DenseLeafGuard(objects)
+        return _DenseLeafGuard(objects) if is_dense else _DistributedLeafGuard(objects)
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
@@ -346,15 +387,19 @@ class Storages(ObjectKind):
 
     def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
         capture.memory.storages += objects
-        if not capture.with_storages:
-            return None
-        describe = capture.storages.describe
-        viewers = map(capture.viewers.get, map(id, objects))
+        return self.descriptions(objects, capture) if capture.with_storages else None
+
+    @staticmethod
+    def descriptions(storages: list[Any], capture: CaptureContext) -> list[Any]:
+        """Return what the store says of each storage. Call after the walk has reached the tensors that view them."""
+        viewers: list[Any] = list(map(capture.viewers.get, map(id, storages)))
         with _torch()._C.DisableTorchFunction():
-            return [
-                describe(storage, *(tensors or [_bytes_of(storage)]))
-                for storage, tensors in zip(objects, viewers, strict=True)
-            ]
+            if not all(viewers):
+                viewers = [
+                    tensors or [_bytes_of(storage)]
+                    for storage, tensors in zip(storages, viewers, strict=True)
+                ]
+            return capture.storages.describe_all(storages, viewers)
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         stamps = self.stamps([obj], capture)

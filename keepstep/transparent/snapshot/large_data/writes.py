@@ -18,6 +18,7 @@ from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot.declared_types import Treatment, treatment_of
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import type_name
+from keepstep.worker.process import native
 
 _WORD = 8
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
@@ -32,11 +33,17 @@ _WORD_S, _TENSOR_S = 5e-9, 4e-7  # estimates, so that the load of the machine do
 class Words:
     """Compares 64-bit words all over the process's memory with their last values. The memory must stay mapped.
 
-    One gather reads thousands of them several times faster than a loop, because its cache misses overlap.
+    The extension, or else one gather, reads them several times faster than a loop, because its cache misses overlap.
     """
 
     def __init__(self, addresses: array[int]) -> None:
         self.count = len(addresses)
+        self._values: bytearray | None = None  # with the extension
+        if native.fast_checks is not None:
+            self._addresses = addresses.tobytes()
+            self._values = bytearray(len(self._addresses))
+            self.compare()
+            return
         self._torch = torch = sys.modules.get("torch") if addresses else None
         self._places: Any = addresses
         if torch is not None:
@@ -54,6 +61,9 @@ class Words:
 
     def compare(self) -> list[int]:
         """Return the indices of the words that have changed since the last look."""
+        if self._values is not None:
+            changed: list[int] = native.fast_checks.changed_words(self._addresses, self._values)
+            return changed
         old, new = self._old, self._read()
         self._old = new
         if self._torch is None:

@@ -13,6 +13,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from typing import Any
 
 from torch import Tensor, UntypedStorage, nn
@@ -102,7 +103,7 @@ def family_of(optimizer: Optimizer) -> list[Optimizer]:
 
 def updated_by(optimizer: Optimizer) -> set[int]:
     """Return the ids of the parameters that a step of `optimizer` may change."""
-    return {id(parameter) for member in family_of(optimizer) for parameter in grouped_parameters(member)}
+    return set(map(id, chain.from_iterable(map(grouped_parameters, family_of(optimizer)))))
 
 
 def _wrapped_parameters() -> Iterator[tuple[str, Tensor]]:

@@ -6,7 +6,9 @@ example, shows it one group per `step()`. And its update may communicate, as Muo
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -15,6 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 # An optimizer, its parameters if it has ever hidden some, and whether its updates are deferred.
 OptimizerTraits = tuple[Optimizer, tuple[Tensor, ...] | None, bool]
 
+_PARAMETERS = operator.itemgetter("params")
 # References would keep discarded parameters alive.
 _parameter_ids: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _deferring: WeakIdKeyDictionary = WeakIdKeyDictionary()
@@ -22,7 +25,7 @@ _deferring: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
 def grouped_parameters(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters that a step would update now."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return list(chain.from_iterable(map(_PARAMETERS, optimizer.param_groups)))
 
 
 def gradients_of(parameters: Iterable[Tensor]) -> Iterator[Tensor]:

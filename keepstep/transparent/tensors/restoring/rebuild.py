@@ -20,7 +20,7 @@ from keepstep.transparent.tensors.optim.optimizers import updated_by
 from keepstep.transparent.tensors.optim.traits import parameters_of
 from keepstep.transparent.tensors.restoring.restore import TensorRestore
 from keepstep.transparent.tensors.serving.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.layout import (
     OptimizerValues,
     StorageLayout,
@@ -103,7 +103,7 @@ def rebuild(
     }
     dtypes |= {name: str(gradient.dtype) for name, gradient in found.items()}
     gradients.place(layout.parameters, dtypes | missing, in_snapshot, found)
-    if division.digest(memory.sample(layout.views).values) != described["digest"]:
+    if division.digest(readings.sample(layout.views).values) != described["digest"]:
         raise RestoreError("the tensors that were rebuilt from the mirror differ from its snapshot's samples")
     return list(missing)
 

@@ -22,9 +22,9 @@ from keepstep.transparent.tensors.serving.served_state import (
     HELD,
     OVERWRITTEN,
     UpdateValues,
-    is_same_state,
 )
-from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.serving.update_generators import is_same_state
+from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.layout import (
     Binder,
     OptimizerValues,
@@ -231,7 +231,7 @@ class TensorRestore:
         self._check_contents("the replica's script has overwritten {} since the last update")
         expected = {name: value for name, value in values["samples"].items() if name in regions}
         checked = {name: value for name, value in expected.items() if name in offered}
-        torn = memory.sample([regions[name] for name in checked]).values != list(checked.values())
+        torn = readings.sample([regions[name] for name in checked]).values != list(checked.values())
         update = UpdateValues(values["digests"], values["generators"], encoded=values["optimizers"])
         copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
         if overwritten:

@@ -14,9 +14,9 @@ import operator
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from itertools import accumulate, compress
+from itertools import accumulate, compress, repeat
 from typing import Any, NamedTuple
 
 import torch
@@ -26,12 +26,15 @@ from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
 from keepstep.transparent.tensors.serving import retention
-from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages import memory, readings
 from keepstep.transparent.tensors.storages.layout import distribute, has_storage, placement_of
 from keepstep.transparent.tensors.storages.memory import Geometry
+from keepstep.worker.process import native
+from keepstep.worker.process.columns import are_present, assign, column, where
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import dtype_named, in_memory_order, local_part, local_tensor
 from keepstep.worker.tensors.value_format import Segment
+from keepstep.worker.tensors.version_counters import own_versions
 
 _METADATA = frozenset(
     """
@@ -46,7 +49,7 @@ _CLEARING = frozenset({"zero_", "_foreach_zero_"})
 _GRADIENT = operator.attrgetter("grad")
 _LAYOUT = operator.attrgetter("layout")
 _LOCAL_TENSOR = operator.attrgetter("_local_tensor")
-_VERSION = operator.attrgetter("_version")
+_NBYTES = operator.attrgetter("nbytes")
 
 _owners: weakref.WeakSet[Gradients] = weakref.WeakSet()
 
@@ -67,8 +70,7 @@ def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = N
 def _note_uses(values: Iterable[Any], *, read: bool) -> None:
     for value in values:
         for owner in _owners if _unwatch(value) else ():
-            if (kept := owner.watched.pop(id(value), None)) is not None and kept.unused() is not None:
-                owner.note_use(kept, value, read=read)
+            owner.note_use(value, read=read)
 
 
 def note_overwritten(gradients: Iterable[Tensor]) -> None:
@@ -103,8 +105,8 @@ def register_watched_classes() -> None:
 def _unwatch_all() -> None:
     """Stop watching at exit. A script's `__del__` may use a gradient after this module's globals are gone."""
     for owner in _owners:
-        for kept in list(owner.watched.values()):
-            _unwatch(kept.unused())
+        for gradient in owner.unused():
+            _unwatch(gradient)
 
 
 def _unwatch(value: Any) -> bool:
@@ -146,13 +148,20 @@ def _versions(gradients: list[Tensor]) -> list[int]:
     if parts is None:
         return list(map(_version, gradients))
     if parts is gradients:
-        return list(map(_VERSION, gradients))
-    return list(map(operator.add, map(_VERSION, gradients), map(_VERSION, parts)))
+        return own_versions(gradients)
+    return list(map(operator.add, own_versions(gradients), own_versions(parts)))
+
+
+def _weak_references(gradients: list[Tensor]) -> list[weakref.ref[Tensor]]:
+    if native.fast_checks is None:
+        return list(map(weakref.ref, gradients))
+    references: list[weakref.ref[Tensor]] = native.fast_checks.weak_references(gradients)
+    return references
 
 
 def _are_small(parts: Iterable[Tensor]) -> bool:
     """Return whether the tensors together are small enough to be copied at every step."""
-    return all(map(retention.ALWAYS_COPIED_BYTES.__ge__, accumulate(part.nbytes for part in parts)))
+    return all(map(retention.ALWAYS_COPIED_BYTES.__ge__, accumulate(map(_NBYTES, parts))))
 
 
 class _GradientColumns(NamedTuple):
@@ -166,7 +175,8 @@ class _GradientColumns(NamedTuple):
     def of(cls, parameters: Mapping[str, Tensor]) -> _GradientColumns:
         gradients = list(map(_GRADIENT, parameters.values()))
         columns = cls(list(parameters), list(parameters.values()), gradients)
-        return columns.select([gradient is not None for gradient in gradients])
+        has_gradient = are_present(gradients)
+        return columns if all(has_gradient) else columns.select(has_gradient)
 
     def select(self, mask: list[bool]) -> _GradientColumns:
         return _GradientColumns(
@@ -203,6 +213,28 @@ class _Gradient:
         return None if self.reference is None else self.reference()
 
 
+class _UnusedGradients(NamedTuple):
+    """The fields of the `_Gradient` records of watched gradients, as parallel lists.
+
+    Most scripts discard all their gradients unused, and then no record is ever needed. Records for each step would
+    also bring on the garbage collector's full collections.
+    """
+
+    names: list[str]
+    dtypes: list[torch.dtype]
+    are_stepped: list[bool]
+    versions: list[int]
+    references: list[weakref.ref[Tensor]]
+    ids: list[int]
+
+    def records(self) -> list[_Gradient]:
+        rows = zip(self.names, self.dtypes, self.are_stepped, self.versions, self.references, strict=True)
+        return [
+            _Gradient(name, dtype, is_stepped, missing=False, version=version, reference=reference)
+            for name, dtype, is_stepped, version, reference in rows
+        ]
+
+
 class Gradients:
     """The gradients of the commit-point optimizers' parameters, by the parameters' names.
 
@@ -223,10 +255,11 @@ class Gradients:
         self._parameters: Mapping[str, Tensor] = {}
         self._current = _GradientColumns.of({})  # during a capture, those that are one block of memory
         self._dense_parts: list[Tensor] = []  # those blocks
-        self._selection: memory.Selection | None = None
+        self._selection: readings.Selection | None = None
         self._in_snapshot: Collection[str] = ()
         self._sparse: dict[str, tuple[int, int]] = {}  # the id and version of each, at the commit point
-        self.watched: dict[int, _Gradient] = {}  # by the tensor's id
+        self._watched: dict[int, _Gradient] = {}  # by the tensor's id
+        self._unrecorded: _UnusedGradients | None = None  # not yet in `_kept` and `_watched`
         _owners.add(self)
 
     # ---- at a commit point ----------------------------------------------------------------------
@@ -251,20 +284,40 @@ class Gradients:
         if not all(map(UntypedStorage.nbytes, storages)):
             # A view of a freed storage keeps its size, and its address is then only its offset.
             parts = [part if part.untyped_storage().nbytes() else part.new_empty(0) for part in parts]
-        self._selection = memory.Selection(parts, sampled=True)
+        self._selection = readings.Selection(parts, sampled=True)
 
-    def sample(self) -> memory.Reading:
+    def sample(self) -> readings.Reading:
         """Sample the current gradients, for `digests`."""
         assert self._selection is not None
-        return memory.Reading(self._selection)
+        return readings.Reading(self._selection)
+
+    def unused(self) -> list[Tensor]:
+        """Return the watched gradients that are alive. This needs no lock."""
+        unrecorded = self._unrecorded
+        found = [] if unrecorded is None else list(map(operator.call, unrecorded.references))
+        found += map(_Gradient.unused, list(self._watched.values()))
+        return where(found, are_present(found))
+
+    def _make_records(self) -> None:
+        """Enter the unrecorded gradients into `_kept` and `_watched`. Any thread."""
+        if self._unrecorded is None:
+            return
+        with self._lock:
+            if (unrecorded := self._unrecorded) is not None:
+                records = unrecorded.records()
+                self._kept = dict(zip(unrecorded.names, records, strict=True))
+                self._watched = dict(zip(unrecorded.ids, records, strict=True))
+                self._unrecorded = None
 
     def _stop_watching(self) -> None:
-        for kept in list(self.watched.values()):
+        if self._unrecorded is not None and self.unused():
+            self._make_records()
+        for kept in list(self._watched.values()):
             if (gradient := kept.unused()) is None or not _unwatch(gradient):
                 continue
             if self._is_attached(kept) and _version(gradient) != kept.version:
                 self._learn(kept)  # autograd has added to it
-        self.watched = {}
+        self._watched = {}
 
     def _is_attached(self, kept: _Gradient) -> bool:
         parameter, gradient = self._parameters.get(kept.name), kept.unused()
@@ -350,11 +403,13 @@ class Gradients:
             if dense.nbytes == (storage := dense.untyped_storage()).nbytes()
         ]
 
-    def digests(self, stepping: Collection[int], samples: Sequence[Segment]) -> dict[str, int]:
+    def digests(self, stepping: Collection[int], samples: readings.Reading) -> dict[str, int]:
         """Reduce the samples to a number for the gradients of the coming update, and one for the others."""
+        if set(map(id, self._current.parameters)).issubset(stepping):
+            return {"update": zlib.crc32(samples.joined), "waiting": 0}
         parts: dict[str, list[Segment]] = {"update": [], "waiting": []}
         for name, parameter, value in zip(
-            self._current.names, self._current.parameters, samples, strict=True
+            self._current.names, self._current.parameters, samples.values, strict=True
         ):
             if id(parameter) in stepping:
                 parts["update"].append(value)
@@ -370,16 +425,23 @@ class Gradients:
 
     def release(self) -> None:
         self._stop_watching()
-        self._parameters, self._kept = {}, {}
+        self._parameters = {}
+        self._kept = {}
+        self._unrecorded = None
 
     def retain(
         self, parameters: Mapping[str, Tensor], stepped: Collection[int], missing: Collection[str] = ()
     ) -> None:
         """Copy or watch the gradients, right after an update."""
-        self._parameters, self._kept, self.watched = parameters, {}, {}
+        self._parameters = parameters
+        self._kept = {}
+        self._watched = {}
+        self._unrecorded = None
         found = _GradientColumns.of(parameters)
-        small = _are_small(local_tensor(gradient) for gradient in found.gradients if not gradient.is_sparse)
         before, self._sparse = self._sparse, {}
+        if not (before or missing or self.needed or self._in_snapshot) and self._watch_all(found, stepped):
+            return
+        small = _are_small(local_tensor(gradient) for gradient in found.gradients if not gradient.is_sparse)
         records: list[_Gradient] = []
         to_watch: list[Tensor] = []
         for name, parameter, gradient in zip(*found, strict=True):
@@ -397,6 +459,28 @@ class Gradients:
                 to_watch.append(gradient)
         self._watch(records, to_watch)
 
+    def _watch_all(self, found: _GradientColumns, stepped: Collection[int]) -> bool:
+        """Do the work of `retain` without a loop, and return True, if all gradients are alike and need no copy."""
+        gradients = found.gradients
+        parts = _plain_parts(gradients)
+        if parts is None or _are_small(parts) or len(set(map(id, gradients))) < len(gradients):
+            return False
+        if parts is gradients and any(are_views := are_present(column(gradients, "_base"))):
+            # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
+            aliases = list(map(Tensor.detach, where(gradients, are_views)))
+            assign(where(found.parameters, are_views), "grad", aliases)
+            gradients = column(found.parameters, "grad")
+        self._unrecorded = _UnusedGradients(
+            names=found.names,
+            dtypes=column(gradients, "dtype"),
+            are_stepped=list(map(stepped.__contains__, map(id, found.parameters))),
+            versions=_versions(gradients),
+            references=_weak_references(gradients),
+            ids=list(map(id, gradients)),
+        )
+        assign(gradients, "__class__", repeat(_WATCHED[type(gradients[0])]))
+        return True
+
     def _watch(self, records: list[_Gradient], gradients: list[Tensor]) -> None:
         for kept, gradient, version in zip(records, gradients, _versions(gradients), strict=True):
             watched = gradient
@@ -407,11 +491,14 @@ class Gradients:
                 continue
             kept.version = version
             kept.reference = weakref.ref(watched)
-            self.watched[id(watched)] = kept
+            self._watched[id(watched)] = kept
             watched.__class__ = _WATCHED[type(watched)]
 
-    def note_use(self, kept: _Gradient, gradient: Tensor, *, read: bool) -> None:
-        """Handle the script's first use of a watched gradient, before it happens."""
+    def note_use(self, gradient: Tensor, *, read: bool) -> None:
+        """Handle the script's first use of a watched gradient, before it happens. It may be another owner's."""
+        self._make_records()
+        if (kept := self._watched.pop(id(gradient), None)) is None or kept.unused() is None:
+            return
         if read:
             memory.await_stream(gradient)
         with self._lock:
@@ -436,6 +523,7 @@ class Gradients:
             The dtype of every gradient, the bytes of the available ones, the names of those that autograd has
             added to, and a function that tells whether the bytes are still valid.
         """
+        self._make_records()
         found, overwritten = {}, []
         live: list[tuple[Tensor, _Gradient]] = []
         for name, kept in self._kept.items():

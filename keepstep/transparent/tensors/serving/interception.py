@@ -10,7 +10,8 @@ from __future__ import annotations
 import atexit
 import functools
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping, Set
+from itertools import repeat
 from types import MethodDescriptorType
 from typing import Any
 
@@ -21,6 +22,7 @@ from torch.distributed.tensor import DTensor
 from keepstep.patching.builtin_functions import implementation_of, redirect
 from keepstep.patching.patches import Patches
 from keepstep.patching.pytorch import torch_patches
+from keepstep.worker.process.columns import run_all
 from keepstep.worker.process.forked_children import never_free
 from keepstep.worker.process.uncompiled import never_compile
 
@@ -35,14 +37,16 @@ _guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
 _patches = Patches()
 
 
-def guard(keys: Iterable[int], before_write: Callable[[int], None]) -> None:
-    """Call `before_write(key)` once for each of these storages, on the thread that is about to write it."""
-    _guarded.update(dict.fromkeys(keys, before_write))
+def guard(callbacks: Mapping[int, Callable[[int], None]]) -> None:
+    """Call each callback once with its key, on the thread that is about to write the storage of that key."""
+    _guarded.update(callbacks)
 
 
-def unguard(keys: Iterable[int]) -> None:
-    for key in keys:
-        _guarded.pop(key, None)
+def unguard(keys: Set[int]) -> None:
+    if _guarded.keys() <= keys:  # the process has one rank, except in tests
+        _guarded.clear()
+    else:
+        run_all(map(_guarded.pop, keys, repeat(None)))
 
 
 def announce_write(tensor: Any) -> None:

@@ -15,9 +15,10 @@ import torch
 from torch import Tensor, nn
 
 from keepstep.transparent.tensors.optim.scratch_buffers import ByteRanges
-from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages import memory, readings
 from keepstep.transparent.tensors.storages.layout import Region, StorageLayout, StorageRole, has_storage
-from keepstep.transparent.tensors.storages.memory import Reading
+from keepstep.transparent.tensors.storages.readings import Reading
+from keepstep.worker.process.columns import column
 from keepstep.worker.process.heap import instances_of
 from keepstep.worker.tensors.checksums import as_bytes, checksums, device_checksums
 from keepstep.worker.tensors.tensors import in_memory_order
@@ -74,7 +75,7 @@ class Retention:
         self.layout: StorageLayout | None = None
         self.names: list[str] = []
         self._versions: list[int] = []
-        self._samples = memory.sample(())
+        self._samples = readings.sample(())
         self.uncopied: list[str] = []
         self._copies: dict[str, Tensor | _PartialCopy] = {}  # made after the update, or by `spill`
         self._buffers: dict[str, Tensor] = {}  # the memory of the former, which is reused
@@ -107,7 +108,7 @@ class Retention:
         copied = self._regions_to_copy(layout)
         self._copies, self._saved = dict(self._buffers), {}
         self._updates += 1
-        memory.copy_all(list(self._buffers.values()), [region.data for region in copied])
+        memory.copy_all(list(self._buffers.values()), column(copied, "data"))
         if self.scratch:
             self._copy_scratch_regions(layout)
         self._samples = layout.sample()
@@ -186,13 +187,10 @@ class Retention:
     def _start_probe(self, layout: StorageLayout) -> None:
         """Copy the next piece of a live parameter, to find sparse writes through `.data` such as clamping."""
         index, offset = self._cursor
-        for _ in range(len(layout.regions) + 1):
-            region = layout.regions[index % len(layout.regions)]
-            if (
-                region.role is not StorageRole.STATE
-                and region.name not in self._copies
-                and offset < region.data.numel()
-            ):
+        regions = layout.outside_state
+        for _ in range(len(regions) + 1) if regions else ():
+            region = regions[index % len(regions)]
+            if region.name not in self._copies and offset < region.data.numel():
                 piece = region.data[offset : offset + _PROBE_BYTES]
                 self._probe, self._cursor = (region, piece, piece.clone()), (index, offset + _PROBE_BYTES)
                 return
@@ -210,19 +208,19 @@ class Retention:
             _, piece, copy = self._probe
             probed = [(piece != copy).any()] if piece.is_cuda else [piece, copy]
         now = samples if old is layout else old.sample()
-        return [self._samples, now, memory.read(probed)]
+        return [self._samples, now, readings.read(probed)]
 
-    def review(self, readings: list[Reading]) -> None:
+    def review(self, started: list[Reading]) -> None:
         """Learn which regions the script has written since the update."""
         layout = self.layout
-        if layout is None or not readings:
+        if layout is None or not started:
             return
-        before, now, probed = (reading.values for reading in readings)
+        before, now, probe = started
+        probed = probe.values
         written = layout.written_since(self._versions)
-        if before != now:
-            written.update(
-                one for one, old, new in zip(layout.regions, before, now, strict=True) if old != new
-            )
+        if before.joined != now.joined:
+            rows = zip(layout.regions, before.values, now.values, strict=True)
+            written.update(one for one, old, new in rows if old != new)
         saved = self._valid_saves()  # they will be saved in time again
         self.volatile.update(one.name for one in written.union(self._saved) if one not in saved)
         sums = memory.sums_of([region.data for region in self._sums])
@@ -239,7 +237,7 @@ class Retention:
     def distrust(self) -> None:
         """Copy all parameters from now on. A write that the guard misses may hit any of them next time."""
         if self.layout is not None:
-            self.volatile.update(one.name for one in self.layout.regions if one.role is not StorageRole.STATE)
+            self.volatile.update(region.name for region in self.layout.outside_state)
 
     # ---- during the segment ---------------------------------------------------------------------
 
@@ -250,7 +248,7 @@ class Retention:
             return set()
         whole = [one for one in regions if one.storage.nbytes() == one.data.numel()]
         expected = dict(zip(layout.regions, self._samples.values, strict=True))
-        now = memory.sample([region.data for region in whole]).values
+        now = readings.sample([region.data for region in whole]).values
         same = {region for region, value in zip(whole, now, strict=True) if value == expected[region]}
         return same - layout.written_since(self._versions) - self._saved.keys()
 
@@ -292,7 +290,7 @@ class Retention:
         if self.layout is None or not self._saved:
             return {}
         expected = dict(zip(self.layout.regions, self._samples.values, strict=True))
-        found = zip(self._saved.items(), memory.sample(list(self._saved.values())).values, strict=True)
+        found = zip(self._saved.items(), readings.sample(list(self._saved.values())).values, strict=True)
         return {region: copy for (region, copy), value in found if value == expected[region]}
 
     def spill(self) -> None:
@@ -344,7 +342,7 @@ class Retention:
                 if dense.is_contiguous() and complete and id(storage) not in layout.by_storage:
                     candidates.append(as_bytes(dense))
         by_sample: dict[tuple[int, Any], list[Tensor]] = {}
-        for data, value in zip(candidates, memory.sample(candidates).values, strict=True):
+        for data, value in zip(candidates, readings.sample(candidates).values, strict=True):
             by_sample.setdefault((data.numel(), value), []).append(data)
         expected, found = self.expected_samples(), {}
         with torch.no_grad():

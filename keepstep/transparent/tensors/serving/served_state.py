@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from keepstep import gpu_waits
+from keepstep.transparent.snapshot.storages import OptimizerIds
 from keepstep.transparent.tensors.serving import interception
 from keepstep.transparent.tensors.serving.gradients import Gradients
 from keepstep.transparent.tensors.serving.retention import Retention
@@ -18,7 +18,6 @@ from keepstep.transparent.tensors.storages.layout import OptimizerValues, Storag
 from keepstep.transparent.tensors.storages.memory import DeviceOrder
 from keepstep.transparent.tensors.storages.slots import Slots
 from keepstep.transparent.tensors.storages.trees import Encoder, UnsupportedValueError
-from keepstep.worker.tensors import rng, serialization
 
 # Prefixes of the names of pieces that are not regions as the update left them.
 GRADIENT, HELD, OVERWRITTEN = "gradient:", "content:", "overwritten:"
@@ -65,23 +64,6 @@ def _encode(tree: dict[str, Any], before: dict[str, Any], layout: StorageLayout)
         return str(error)
 
 
-def used_generators(before: dict[str, Any]) -> dict[str, Any]:
-    """Return the states, then and now, of the global generators that have moved since `rng.capture`."""
-    now = rng.capture()
-    return {name: (old, now[name]) for name, old in before.items() if not is_same_state(old, now[name])}
-
-
-def is_same_state(one: Any, other: Any) -> bool:
-    """Compare two states of a generator."""
-    if isinstance(one, Tensor):
-        return torch.equal(one, other)
-    if isinstance(one, tuple) and isinstance(one[0], str):  # numpy's default generator
-        return one[2:] == other[2:] and one[1].tobytes() == other[1].tobytes()
-    if isinstance(one, tuple):
-        return one == other
-    return serialization.to_bytes(one) == serialization.to_bytes(other)
-
-
 @dataclass(frozen=True, slots=True)
 class ServedTensors:
     """The pieces that a source serves, by name, and their description.
@@ -115,7 +97,10 @@ class ServedState:
         self.update: UpdateValues | None = None
         self.before_write: Callable[[int], None] = lambda key: None
         self.why_damaged: Callable[[Mapping[str, Tensor]], str | None] = lambda pieces: None
-        self._guarded: Collection[int] = ()
+        # The guards of the last layout, which most updates keep.
+        self._guards: dict[int, Callable[[int], None]] = {}
+        self._guarded_ids: OptimizerIds | None = None
+        self._is_guarding = False
 
     def retain(
         self,
@@ -130,13 +115,17 @@ class ServedState:
         self.order.mark()
         self.update = update
         self.unguard()
-        self._guarded = list(layout.by_key)
-        interception.guard(self._guarded, self.before_write)
+        if self._guarded_ids is not layout.ids:
+            self._guarded_ids = layout.ids
+            self._guards = dict.fromkeys(layout.by_key, self.before_write)
+        interception.guard(self._guards)
+        self._is_guarding = True
 
     def unguard(self) -> None:
         """Stop intercepting writes."""
-        interception.unguard(self._guarded)
-        self._guarded = ()
+        if self._is_guarding:
+            interception.unguard(self._guards.keys())
+        self._is_guarding = False
 
     def uncopied(self) -> list[str]:
         """Return the names of what a replacement could not get, because there was no memory for a copy."""

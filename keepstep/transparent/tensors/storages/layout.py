@@ -18,12 +18,14 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.process import cpython
+from keepstep.transparent.snapshot.storages import OptimizerIds
 from keepstep.transparent.tensors.optim.optimizers import family_of, wrapped_names
-from keepstep.transparent.tensors.storages.memory import Geometry, Reading, Selection, allocate, fits, view_of
-from keepstep.transparent.tensors.storages.trees import Copier, tensors_in
+from keepstep.transparent.tensors.storages.memory import Geometry, allocate, fits, view_of
+from keepstep.transparent.tensors.storages.readings import Reading, Selection
+from keepstep.transparent.tensors.storages.trees import Copier, StateCopy, tensors_in
 from keepstep.worker.tensors.guard import TensorGuard
-from keepstep.worker.tensors.tensors import local_tensor, versions
-from keepstep.worker.tensors.value_format import Segment
+from keepstep.worker.tensors.tensors import local_tensor
+from keepstep.worker.tensors.version_counters import own_versions
 
 _COMPARISONS_BEFORE_GUARD = 3  # a layout that each step replaces is compared at most twice
 _MAX_COMPARISONS_PER_GUARD = 64
@@ -67,12 +69,17 @@ def has_storage(tensor: Tensor) -> bool:
 class OptimizerValues:
     """A copy of the Python values of some optimizers, which shares their tensors.
 
+    Args:
+        earlier: See `Copier`.
+
     Attributes:
         trees: One copy per optimizer, by ordinal and position in the family.
     """
 
-    def __init__(self, optimizers: Mapping[int, Optimizer]) -> None:
-        copier = Copier()
+    def __init__(
+        self, optimizers: Mapping[int, Optimizer], earlier: Mapping[int, StateCopy] | None = None
+    ) -> None:
+        copier = Copier(earlier)
         self.trees: dict[tuple[int, int], dict[str, Any]] = {}
         self.states: dict[int, Any] = {}  # id of an optimizer's state -> its name for the heap
         for ordinal, optimizer in optimizers.items():
@@ -80,6 +87,7 @@ class OptimizerValues:
                 self.trees[ordinal, position] = copier.optimizer(member)
                 self.states.setdefault(id(member.state), ("state", ordinal, position))
         self.tensors = copier.tensors
+        self.state_copies = copier.state_copies
         self.unsupported, self.opaque = copier.unsupported, copier.opaque
 
 
@@ -102,7 +110,9 @@ class StorageLayout:
         for (ordinal, position), tree in values.trees.items():
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
         self.by_key = {region.storage._cdata: region for region in self.regions}  # see `interception`
+        self._state_copies: dict[int, StateCopy] = {}
         self.names = [region.name for region in self.regions]
+        self.outside_state = [region for region in self.regions if region.role is not StorageRole.STATE]
         self._masks = {  # by ordinal, which regions are that optimizer's
             ordinal: [region.ordinal == ordinal for region in self.regions]
             for ordinal in dict.fromkeys(region.ordinal for region in self.regions)
@@ -112,6 +122,10 @@ class StorageLayout:
         self._sizes = [data.numel() for data in self.views]
         self.addresses = list(map(Tensor.data_ptr, self._locals))
         self.parameter_ids = set(map(id, self.parameters.values()))
+        self.ids = OptimizerIds(storages=frozenset(self.by_storage), parameters=self.parameter_ids)
+        # A DTensor has a version counter of its own, besides that of its local tensor.
+        self._counters += [tensor for tensor, _, _ in self._distributed]
+        self._counted += [region for _, _, region in self._distributed]
         self.total_bytes = sum(self._sizes)
         self._geometries = self._read_geometries()
         self._guard: TensorGuard | None = None
@@ -154,8 +168,17 @@ class StorageLayout:
 
     def sample(self) -> Reading:
         """Sample all regions, none of which may be `resized`."""
-        self._selection = self._selection or Selection(self._storages, sampled=True)
+        self._selection = self._selection or Selection(self._storages, sampled=True, is_reused=True)
         return Reading(self._selection)
+
+    def guarded_values(self, optimizers: Mapping[int, Optimizer]) -> OptimizerValues | None:
+        """Return the optimizers' values if the guard shows that the layout covers them. That is the usual case."""
+        if self._guard is None:
+            return None
+        values = OptimizerValues(optimizers, self._state_copies)
+        is_covered = list(values.trees) == self._owners and self._guard.holds(values.tensors)
+        self._state_copies = values.state_copies if is_covered else {}
+        return values if is_covered else None
 
     def covers(self, values: OptimizerValues) -> bool:
         """Return whether `values` has the same tensors, which view the same memory in the same way."""
@@ -208,22 +231,22 @@ class StorageLayout:
         return found if len(set(found.values())) == len(found) else {name: name for name in found}
 
     def versions(self) -> list[int]:
-        counters = versions(self._counters, plain=True)
-        return counters + [tensor._version for tensor, _, _ in self._distributed]
+        return own_versions(self._counters)
 
     def written_since(self, earlier: Sequence[int]) -> set[Region]:
         """Return the regions whose version counters have moved. Writes through `.data` move none."""
         now = self.versions()
         if now == earlier:
             return set()
-        wrapped = [region for _, _, region in self._distributed]
-        counted = zip(self._counted + wrapped, now, earlier, strict=True)
+        counted = zip(self._counted, now, earlier, strict=True)
         return {region for region, new, old in counted if new != old}
 
-    def digests(self, samples: Sequence[Segment]) -> dict[str, int]:
+    def digests(self, samples: Reading) -> dict[str, int]:
         """Reduce the regions' samples to one number per optimizer, which is equal on replicas."""
+        if len(self._masks) == 1:
+            return {str(ordinal): zlib.crc32(samples.joined) for ordinal in self._masks}
         return {
-            str(ordinal): zlib.crc32(b"".join(compress(samples, mask)))
+            str(ordinal): zlib.crc32(b"".join(compress(samples.values, mask)))
             for ordinal, mask in self._masks.items()
         }
 

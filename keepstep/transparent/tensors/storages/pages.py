@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from keepstep.transparent.problems import RestoreError
 
@@ -18,8 +18,7 @@ PAGE_BYTES = 256 << 10
 PACKED_BYTES = 4 << 10  # contents up to this size share their group's page
 
 
-@dataclass(frozen=True, slots=True)
-class StorageRow:
+class StorageRow(NamedTuple):
     """One storage in a snapshot. It has either `content` or the `fingerprint` of its content."""
 
     slot: int

@@ -10,19 +10,24 @@ import dataclasses
 import enum
 import operator
 import weakref
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import accumulate, chain, filterfalse, repeat
+from typing import cast
 
 from torch import Tensor, UntypedStorage
 
 from keepstep.transparent.snapshot.large_data.page_guards import MemorySpan, PageGuards
-from keepstep.transparent.tensors.storages import memory, pages
+from keepstep.transparent.tensors.storages import memory, pages, readings
 from keepstep.transparent.tensors.storages.embedding_tables import table_storages
-from keepstep.transparent.tensors.storages.memory import Reading
 from keepstep.transparent.tensors.storages.pages import PAGE_BYTES, StorageRow
+from keepstep.transparent.tensors.storages.readings import Reading
+from keepstep.worker.process.columns import are_present, assign, column, unless, where
 from keepstep.worker.tensors.tensors import version
 from keepstep.worker.tensors.value_format import Segment
+from keepstep.worker.tensors.version_counters import own_versions
 
 INLINE_BYTES = 64 << 20  # of storages that a replacement could not get otherwise
 SPARE_INLINE_BYTES = 4 << 20  # of those that it probably could
@@ -33,6 +38,10 @@ _UNGUARDED_READ_BYTES = 4 << 20
 # Reading this much takes about as long as walking an array does. A vector of environments has hundreds of such arrays.
 _UNGUARDED_READ_BYTES_PER_ARRAY = 256 << 10
 _GROUP_SLOTS = 64
+_SIZE_AND_SLOT = operator.attrgetter("size_bytes", "slot")
+
+#: The version counters of the tensors that view a storage. It is a number if they are all equal.
+Versions = int | frozenset[int]
 
 
 class StorageFlag(enum.IntEnum):
@@ -58,15 +67,15 @@ class StorageEntry:
     flags: int
     label: str = ""
     age: int = 0  # captures that have read it
-    version: frozenset[int] | None = None  # the counters of the tensors that view it
+    version: Versions | None = None
     sample: Segment = b""
     content: tuple[bytes, ...] | None = None
     sums: tuple[int, ...] = ()
     fingerprint: str = ""  # of the current content, if known
+    description: tuple[str, int, int, str] = field(init=False)
 
-    @property
-    def description(self) -> tuple[str, int, int, str]:
-        return ("slot", self.slot, self.size_bytes, self.device_type)
+    def __post_init__(self) -> None:
+        self.description = ("slot", self.slot, self.size_bytes, self.device_type)
 
     def row(self) -> StorageRow:
         fingerprint = self.fingerprint if self.content is None else ""
@@ -83,15 +92,28 @@ class Held:
     copied: bool
 
 
-def _is_shareable(entry: StorageEntry) -> bool:
-    return (
-        entry.flags & (StorageFlag.CHANGING | StorageFlag.PRIVATE | StorageFlag.LOGGED)
-        == StorageFlag.CHANGING
-    )
+def _have_any(entries: Iterable[StorageEntry], flags: int) -> list[int]:
+    """Return for each entry whether it has one of the flags."""
+    return list(map(int(flags).__and__, column(entries, "flags")))
+
+
+def _shareable(entries: Collection[StorageEntry]) -> list[StorageEntry]:
+    changing = where(entries, _have_any(entries, StorageFlag.CHANGING))
+    return unless(changing, _have_any(changing, StorageFlag.PRIVATE | StorageFlag.LOGGED))
+
+
+def _fitting(ascending: list[StorageEntry], room_bytes: int) -> list[StorageEntry]:
+    """Return the first entries, which fit into the room together. Those that share their group's page always do."""
+    sizes_bytes = column(ascending, "size_bytes")
+    count = bisect_right(list(accumulate(sizes_bytes)), room_bytes)
+    return ascending[: max(count, bisect_right(sizes_bytes, pages.PACKED_BYTES))]
 
 
 class Slots:
-    """The table of slots. Entries last as long as their storages."""
+    """The table of slots. Entries last as long as their storages.
+
+    A frozen model has thousands of entries. So a capture runs Python code only for those that have changed.
+    """
 
     def __init__(self) -> None:
         self.next_slot = 0
@@ -109,7 +131,7 @@ class Slots:
         self._pages: dict[int, list[bytes]] = {}
         self._dirty: set[int] = set()
         self._reached: dict[StorageEntry, UntypedStorage] = {}  # in this capture
-        self._versions: dict[StorageEntry, frozenset[int]] = {}  # likewise
+        self._versions: dict[StorageEntry, Versions] = {}  # likewise
         self._inline: list[StorageEntry] = []
         self._guarded: list[StorageEntry] = []
         self._readings: list[Reading] = []
@@ -154,8 +176,26 @@ class Slots:
             )
             self.next_slot += slot is None
         self._reached[entry] = storage
-        self._versions[entry] = frozenset(map(version, (tensor, *aliases)))
+        versions = frozenset(map(version, (tensor, *aliases)))
+        self._versions[entry] = versions if len(versions) > 1 else min(versions)
         return entry
+
+    def reach_known(self, storages: list[UntypedStorage], tensors: list[Tensor]) -> dict[int, Hashable]:
+        """Do what `reach` does for those storages that have entries, and return their descriptions by id.
+
+        Args:
+            tensors: The only tensor that views each storage.
+        """
+        found = list(map(self._entries.get, map(id, storages)))
+        is_known = are_present(found)
+        entries = cast(list[StorageEntry], where(found, is_known))
+        storages = where(storages, is_known)
+        are_same = all(map(operator.is_, map(operator.call, column(entries, "reference")), storages))
+        if not are_same or column(entries, "size_bytes") != list(map(UntypedStorage.nbytes, storages)):
+            return {}
+        self._reached.update(zip(entries, storages, strict=True))
+        self._versions.update(zip(entries, own_versions(where(tensors, is_known)), strict=True))
+        return dict(zip(map(id, storages), column(entries, "description"), strict=True))
 
     def add(self, storage: UntypedStorage, slot: int, flags: int) -> StorageEntry:
         key, dead = id(storage), self._dead
@@ -199,26 +239,27 @@ class Slots:
         self._first_capture = False
         self._place()
         self._readings = [
-            memory.read([self._reached[entry] for entry in self._inline]),
-            memory.sample([self._reached[entry] for entry in self._guarded]),
+            readings.read(list(map(self._reached.__getitem__, self._inline))),
+            readings.sample(list(map(self._reached.__getitem__, self._guarded))),
         ]
         return self._readings
 
     def _place(self) -> None:
-        self._inline, self._guarded = [], []
-        room = {False: INLINE_BYTES, True: SPARE_INLINE_BYTES}
-        initial, obtainable = int(StorageFlag.INITIAL), int(StorageFlag.INITIAL | StorageFlag.SHARED)
+        """Give the snapshot's room to the smallest storages. Those that a replacement could get have less of it."""
+        obtainable = StorageFlag.INITIAL | StorageFlag.SHARED
+        room_bytes = {False: INLINE_BYTES, True: SPARE_INLINE_BYTES}  # by whether a storage is obtainable
         for entry in self._with_content - self._reached.keys():
-            room[bool(entry.flags & obtainable)] -= entry.size_bytes
-        for entry in sorted(self._reached, key=operator.attrgetter("size_bytes", "slot")):
-            spare = bool(entry.flags & obtainable)
-            limit = min(room[spare], _MAX_CONSTANT_BYTES) if entry.flags & initial else room[spare]
-            if entry.size_bytes <= max(limit, pages.PACKED_BYTES) and entry not in self._logged:
-                room[spare] -= entry.size_bytes
-                self._inline.append(entry)
-            else:
-                self._guarded.append(entry)
-        self._room_bytes = room[False]
+            room_bytes[bool(entry.flags & obtainable)] -= entry.size_bytes
+        ascending = sorted(self._reached, key=_SIZE_AND_SLOT)
+        large = ascending[bisect_right(column(ascending, "size_bytes"), _MAX_CONSTANT_BYTES) :]
+        excluded = self._logged.union(where(large, _have_any(large, StorageFlag.INITIAL)))
+        candidates = list(filterfalse(excluded.__contains__, ascending))
+        are_obtainable = _have_any(candidates, obtainable)
+        needed = _fitting(unless(candidates, are_obtainable), room_bytes[False])
+        inline = {*needed, *_fitting(where(candidates, are_obtainable), room_bytes[True])}
+        self._inline = list(filter(inline.__contains__, ascending))
+        self._guarded = list(filterfalse(inline.__contains__, ascending))
+        self._room_bytes = room_bytes[False] - sum(column(needed, "size_bytes"))
 
     def _place_written(self, candidates: Iterable[StorageEntry]) -> None:
         """Move into the snapshot what was left out as obtainable, and has turned out to be written."""
@@ -228,25 +269,15 @@ class Slots:
             )
             if is_private and entry.size_bytes <= self._room_bytes and entry not in self._logged:
                 self._room_bytes -= entry.size_bytes
-                self._store(entry, memory.read([self._reached[entry]]).values[0])
+                self._store(entry, readings.read([self._reached[entry]]).values[0])
                 self._guarded.remove(entry)
                 self._inline.append(entry)
 
     def finish_reading(self, compared: Iterable[StorageEntry]) -> list[bytes]:
         """Return the pages of all slots. The entries in `compared` get a fingerprint even if they are inline."""
         contents, samples = (reading.values for reading in self._readings)
-        for entry, data in zip(self._inline, contents, strict=True):
-            self._store(entry, data)
-        suspects = []
-        always_read = (
-            self._logged.union(map(self.reached, table_storages)) if table_storages else self._logged
-        )
-        for entry, value in zip(self._guarded, samples, strict=True):
-            young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
-            moved = value != entry.sample or entry.version not in (self._versions[entry], None)
-            if young or moved or entry.flags & StorageFlag.UNVERSIONED or entry in always_read:
-                suspects.append(entry)
-            entry.sample = value
+        self._store_all(contents)
+        suspects = self._find_suspects(samples)
         suspects += self._check_trusted(set(suspects))
         suspects += [entry for entry in compared if not entry.fingerprint]
         suspects = list(dict.fromkeys(suspects))
@@ -254,31 +285,68 @@ class Slots:
         self._place_written(suspects)
         for entry in self._logged:
             entry.flags |= int(StorageFlag.LOGGED)
-        for entry, now in self._versions.items():
-            entry.age, entry.version = entry.age + 1, now
+        assign(self._versions, "age", map(operator.add, column(self._versions, "age"), repeat(1)))
+        assign(self._versions, "version", self._versions.values())
         self._with_content.difference_update(self._guarded)
         self._with_content.update(self._inline)
-        self._touched.update(self._guarded, self.held.keys() & self._inline)
+        # `hold` has nothing to do for a constant that it already knows in this state.
+        constants = self.held.keys() & where(self._guarded, _have_any(self._guarded, StorageFlag.INITIAL))
+        self._touched.update(filterfalse(constants.difference(suspects).__contains__, self._guarded))
+        self._touched.update(self.held.keys() & self._inline)
         self._readings = []
         return self._encode()
+
+    def _store_all(self, contents: list[Segment]) -> None:
+        """Update the inline entries. Most have one page, which still has the same bytes."""
+        old = column(self._inline, "content")
+        has_content = are_present(old)
+        first_pages = map(operator.itemgetter(0), where(old, has_content))
+        are_same = map(bytes.startswith, first_pages, where(contents, has_content))
+        unchanged = set(where(where(self._inline, has_content), are_same))
+        is_unchanged = list(map(unchanged.__contains__, self._inline))
+        for entry, data in zip(
+            unless(self._inline, is_unchanged), unless(contents, is_unchanged), strict=True
+        ):
+            self._store(entry, data)
+
+    def _find_suspects(self, samples: list[Segment]) -> list[StorageEntry]:
+        """Return the guarded entries that must be read in full, and keep their new samples."""
+        guarded = self._guarded
+        always_read = (
+            self._logged.union(map(self.reached, table_storages)) if table_storages else self._logged
+        )
+        versions = column(guarded, "version")
+        has_other_version = map(operator.ne, versions, map(self._versions.__getitem__, guarded))
+        reasons = (
+            map(_YOUNG_CAPTURES.__gt__, column(guarded, "age")),
+            are_present(column(guarded, "content")),
+            map(operator.not_, column(guarded, "sums")),
+            map(operator.ne, samples, column(guarded, "sample")),
+            map(operator.and_, are_present(versions), has_other_version),
+            _have_any(guarded, StorageFlag.UNVERSIONED),
+            map(always_read.__contains__, guarded),
+        )
+        suspects = where(guarded, map(any, zip(*reasons, strict=True)))
+        assign(guarded, "sample", samples)
+        return suspects
 
     def _store(self, entry: StorageEntry, data: Segment) -> None:
         """Update an inline entry's content, and keep the pages that are unchanged."""
         old = entry.content
-        if old is not None and len(old) == 1 and old[0].startswith(data):
-            return
-        view = memoryview(data)
-        pieces = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)] or [view]
-        if old is None:
-            entry.content = tuple(map(bytes, pieces))
+        if len(data) <= PAGE_BYTES:
+            entry.content = (bytes(data),)
         else:
+            view = memoryview(data)
+            pieces = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)]
             # startswith() uses memcmp; == on a memoryview compares one element at a time.
-            same = [page.startswith(piece) for page, piece in zip(old, pieces, strict=True)]
-            if all(same):
-                return
             entry.content = tuple(
-                page if kept else bytes(piece) for page, piece, kept in zip(old, pieces, same, strict=True)
+                page if page is not None and page.startswith(piece) else bytes(piece)
+                for page, piece in zip(old or [None] * len(pieces), pieces, strict=True)
             )
+        if entry.content == old:
+            entry.content = old
+            return
+        if old is not None:
             self._note_change(entry)
         entry.sums, entry.fingerprint = (), ""
         self._dirty.add(entry.slot // _GROUP_SLOTS)
@@ -289,8 +357,9 @@ class Slots:
 
     def _check_trusted(self, read_anyway: Collection[StorageEntry]) -> list[StorageEntry]:
         """Look for writes that move no version counter. Returns the entries that must be read in full."""
-        trusted = [entry for entry in self._guarded if entry not in read_anyway]
-        on_host = {entry: self._reached[entry] for entry in trusted if entry.device_type == "cpu"}
+        trusted = list(filterfalse(read_anyway.__contains__, self._guarded))
+        is_on_host = map("cpu".__eq__, column(trusted, "device_type"))
+        on_host = {entry: self._reached[entry] for entry in where(trusted, is_on_host)}
         # NumPy writes without a version counter. Memory that it can reach cannot be resized.
         arrays = [entry for entry, storage in on_host.items() if not storage.resizable()]
         spans = {
@@ -302,15 +371,11 @@ class Slots:
             if entry not in unchanged and entry.size_bytes <= room_bytes:
                 room_bytes -= entry.size_bytes
                 suspects.add(entry)
-        assumed = dict.fromkeys(
-            entry for entry in trusted if entry not in unchanged and entry not in suspects
-        )
+        assumed = dict.fromkeys(filterfalse({*unchanged, *suspects}.__contains__, trusted))
         self.assumed_arrays = tuple(entry.description for entry in arrays if entry in assumed)
-        flag = int(StorageFlag.ASSUMED)
-        for entry in self._reached:
-            if bool(entry.flags & flag) != (entry in assumed):
-                entry.flags ^= flag
-                self._dirty.add(entry.slot // _GROUP_SLOTS)
+        for entry in assumed.keys() ^ where(self._reached, _have_any(self._reached, StorageFlag.ASSUMED)):
+            entry.flags ^= int(StorageFlag.ASSUMED)
+            self._dirty.add(entry.slot // _GROUP_SLOTS)
         return [*suspects, *self._probe(list(assumed))]
 
     def _probe(self, trusted: list[StorageEntry]) -> list[StorageEntry]:
@@ -341,13 +406,14 @@ class Slots:
         for index in self._dirty:
             group = self._groups.get(index)
             if group:
-                rows = [group[slot].row() for slot in sorted(group) if group[slot].age]
+                entries = list(map(group.__getitem__, sorted(group)))
+                rows = map(StorageEntry.row, where(entries, column(entries, "age")))
                 self._pages[index] = pages.encode_group(rows, self._pages.get(index, ()))
             else:
                 self._groups.pop(index, None)
                 self._pages.pop(index, None)
         self._dirty = set()
-        return [page for index in sorted(self._pages) for page in self._pages[index]]
+        return list(chain.from_iterable(map(self._pages.__getitem__, sorted(self._pages))))
 
     def inline_bytes(self) -> int:
         return sum(entry.size_bytes for entry in self._with_content)
@@ -360,15 +426,16 @@ class Slots:
 
     def comparable(self) -> list[StorageEntry]:
         """Return the entries of this capture for which it matters whether a replica holds the same."""
-        lasting = [one for one in self._inline if one.age and not one.flags & StorageFlag.INITIAL]
-        outside = [one for one in self._guarded if not one.flags & StorageFlag.INITIAL]
-        if sum(entry.size_bytes for entry in lasting) <= SPARE_INLINE_BYTES and not outside:
+        lasting = where(self._inline, column(self._inline, "age"))
+        lasting = unless(lasting, _have_any(lasting, StorageFlag.INITIAL))
+        outside = unless(self._guarded, _have_any(self._guarded, StorageFlag.INITIAL))
+        if sum(column(lasting, "size_bytes")) <= SPARE_INLINE_BYTES and not outside:
             return []
         return [entry for entry in lasting if entry.size_bytes > pages.PACKED_BYTES] + outside
 
     def unconfirmed(self) -> list[StorageEntry]:
         """Return the entries of this capture that did not fit, and that no replica is known to hold."""
-        return [one for one in self._guarded if not one.flags & (StorageFlag.INITIAL | StorageFlag.SHARED)]
+        return unless(self._guarded, _have_any(self._guarded, StorageFlag.INITIAL | StorageFlag.SHARED))
 
     def note_comparison(self, results: Iterable[tuple[StorageEntry, bool]]) -> list[StorageEntry]:
         """Note which entries a replica held too. Returns those that it did not, and that did not fit."""
@@ -385,16 +452,16 @@ class Slots:
 
     def shareable(self) -> list[StorageEntry]:
         """Return the entries of this capture that a mirror would get at every step, unless a peer holds them too."""
-        return [entry for entry in self._guarded if _is_shareable(entry) and entry not in self._logged]
+        return [entry for entry in _shareable(self._guarded) if entry not in self._logged]
 
     def captured_for_peers(self) -> dict[str, Tensor]:
         """Before `hold`, return those of the `contents` that other ranks may have left out of their mirrors."""
-        names = {entry.fingerprint for entry in self._touched if _is_shareable(entry)}
+        names = {entry.fingerprint for entry in _shareable(self._touched)}
         return {name: data for name, data in self.contents().items() if name in names} if names else {}
 
     def held_for_peers(self) -> list[str]:
         """Return the fingerprints of the held storages that other ranks may have left out of their mirrors."""
-        return [held.fingerprint for entry, held in self.held.items() if held.copied and _is_shareable(entry)]
+        return [held.fingerprint for held in map(self.held.__getitem__, _shareable(self.held)) if held.copied]
 
     # ---- as a source ----------------------------------------------------------------------------
 
@@ -440,7 +507,7 @@ class Slots:
     def pieces(self) -> dict[str, Tensor]:
         """Return the bytes of the held storages by fingerprint. The receiver checks them against it."""
         live = self._live()
-        samples = memory.sample([data for _, _, data in live]).values
+        samples = readings.sample([data for _, _, data in live]).values
         found = {
             held.fingerprint: data
             for (_, held, data), now in zip(live, samples, strict=True)
@@ -468,7 +535,9 @@ class Slots:
             if entry.content is None and entry.fingerprint and (storage := entry.reference()) is not None
             if storage.nbytes() == entry.size_bytes and entry not in self._logged
         ]
-        samples = memory.sample([data for _, data in found]).values  # the capture has not reached all of them
+        samples = readings.sample(
+            [data for _, data in found]
+        ).values  # the capture has not reached all of them
         pairs = zip(found, samples, strict=True)
         return {entry.fingerprint: data for (entry, data), now in pairs if now == entry.sample}
 
@@ -477,7 +546,7 @@ class Slots:
         live, missed = self._live(), []
         views = [data for _, _, data in live]
         for (entry, held, _), value, now in zip(
-            live, memory.sample(views).values, memory.fingerprints(views), strict=True
+            live, readings.sample(views).values, memory.fingerprints(views), strict=True
         ):
             if now != held.fingerprint and value == held.sample:
                 entry.flags |= int(StorageFlag.UNVERSIONED)
@@ -494,7 +563,7 @@ class Slots:
         data = memory.view_of(storage)
         if entry.size_bytes > PAGE_BYTES:
             return StorageRow(slot, entry.size_bytes, flags, memory.fingerprints([data])[0], None)
-        return StorageRow(slot, entry.size_bytes, flags, "", (bytes(memory.read([data]).values[0]),))
+        return StorageRow(slot, entry.size_bytes, flags, "", (bytes(readings.read([data]).values[0]),))
 
     def storages(self) -> list[UntypedStorage]:
         return [storage for entry in self._entries.values() if (storage := entry.reference()) is not None]
@@ -519,6 +588,6 @@ class Slots:
             for one in self._entries.values()
             if one.sums and (storage := one.reference()) is not None
         ]
-        samples = memory.sample([memory.view_of(storage) for _, storage in found]).values
+        samples = readings.sample([memory.view_of(storage) for _, storage in found]).values
         for (entry, _), value in zip(found, samples, strict=True):
             entry.sample = value

@@ -9,9 +9,9 @@ from __future__ import annotations
 import operator
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any
 
 import torch
@@ -20,10 +20,12 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.process.unchanged import Unchanged
 from keepstep.transparent.snapshot.images.pages import is_interned
 from keepstep.transparent.tensors.optim.traits import parameters_of
 from keepstep.worker.mirror.shard.distribution import distributed, distribution_of
 from keepstep.worker.mirror.shard.subclasses import is_flattenable
+from keepstep.worker.process.columns import column, unless, where
 from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
@@ -59,10 +61,31 @@ class Frozen:
     data: bytes
 
 
-class Copier:
-    """Copies optimizers, and collects the tensors that it meets."""
+class StateCopy:
+    """A copy of the usual state: a dict of tensors for each parameter. It is shared, so nothing may change it.
 
-    def __init__(self) -> None:
+    Attributes:
+        original: Holds while the state has the same keys and tensors.
+    """
+
+    def __init__(self, state: Any) -> None:
+        parameters = list(state)
+        states = list(state.values())
+        self.original = Unchanged([state, *states])
+        self.tree = dict(zip(parameters, map(dict.copy, states), strict=True))
+        self.tensors = list(chain.from_iterable(map(dict.values, self.tree.values())))
+
+
+class Copier:
+    """Copies optimizers, and collects the tensors that it meets.
+
+    Args:
+        earlier: Copies to reuse, by the id of the state. The caller must check that their tensors have kept their classes.
+    """
+
+    def __init__(self, earlier: Mapping[int, StateCopy] | None = None) -> None:
+        self._earlier = earlier or {}
+        self.state_copies: dict[int, StateCopy] = {}
         self.tensors: list[Tensor] = []
         self.unsupported: list[str] = []  # types in the optimizers' state
         # By id: the type and length of other values that are not copied.
@@ -97,13 +120,20 @@ class Copier:
 
     def _state(self, state: Any) -> dict[Any, Any]:
         """Like `_mapping`, but without a loop for the usual state: a dict of tensors for each parameter."""
-        if set(map(type, state.values())) == {dict} and max(map(len, state.values())) <= _MAX_ITEMS:
-            values = list(chain.from_iterable(map(dict.values, state.values())))
-            parts = [value._local_tensor if type(value) is DTensor else value for value in values]
-            if set(map(type, parts)) == {Tensor}:
-                self.tensors += values
-                return dict(zip(state, map(dict.copy, state.values()), strict=True))
-        return self._mapping(state, 0)
+        copy = self._earlier.get(id(state))
+        if copy is None or not copy.original.holds():
+            if set(map(type, state.values())) != {dict} or max(map(len, state.values())) > _MAX_ITEMS:
+                return self._mapping(state, 0)
+            copy = StateCopy(state)
+            is_distributed = list(map(operator.is_, map(type, copy.tensors), repeat(DTensor)))
+            parts = column(where(copy.tensors, is_distributed), "_local_tensor") + unless(
+                copy.tensors, is_distributed
+            )
+            if set(map(type, parts)) != {Tensor}:
+                return self._mapping(state, 0)
+        self.state_copies[id(state)] = copy
+        self.tensors += copy.tensors
+        return copy.tree
 
     def _mapping(self, mapping: Any, depth: int) -> dict[Any, Any]:
         copied = dict(mapping)

@@ -10,10 +10,11 @@ import torch
 from keepstep.transparent.drill.observable import observable_differences
 from keepstep.transparent.drill.verdict import ProcessValues, matters
 from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.tensors.storages import memory, pages
 
 
-class Slots:
+class Slots(StorageStore):
     """Numbers storages from `first_slot`, and holds their contents or only their fingerprints."""
 
     def __init__(self, first_slot, inline):

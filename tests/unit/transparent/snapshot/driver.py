@@ -19,9 +19,10 @@ from pathlib import Path
 from keepstep.transparent.integrations import catalog
 from keepstep.transparent.process import cpython
 from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.storages import StorageStore
 
 
-class InlineStorages:
+class InlineStorages(StorageStore):
     """A `StorageStore` whose descriptions are the bytes themselves."""
 
     def named(self):

@@ -291,3 +291,14 @@ def test_kept_losses_are_not_visited(visited):
     visited.clear()
     heap.capture([], losses)
     assert set(visited).isdisjoint(map(id, losses))
+
+
+def test_storages_that_change_in_every_step_are_not_visited(visited):
+    items = [torch.zeros(2) for _ in range(8)]
+    heap, fresh = Heap(InlineStorages(), isolated=True), Heap(InlineStorages(), isolated=True)
+    for _ in range(12):
+        torch._foreach_add_(items, 1)
+        visited.clear()
+        assert not heap.capture([], items).problems
+    assert set(visited).isdisjoint(id(item.untyped_storage()) for item in items)
+    assert not fresh.capture([], items).problems and not compare(fresh.image(), heap.image())

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from keepstep.transparent.tensors.storages import memory
+from keepstep.transparent.tensors.storages import readings
 from tests.support.tensor_ranks import LARGE, Job, Script
 
 
@@ -27,7 +27,7 @@ def test_result_does_not_depend_on_the_other_replica(other):
     if other == "differs":  # in every chunk, but in no sample
         for region in extra.tensors.layout.regions:
             if region.data.nbytes == weight.nbytes:
-                region.data.numpy()[1 :: weight.nbytes // memory.SAMPLE_BYTES | 1] ^= 1
+                region.data.numpy()[1 :: weight.nbytes // readings.SAMPLE_BYTES | 1] ^= 1
     has_sent = threading.Event()
 
     def on_chunk(count):

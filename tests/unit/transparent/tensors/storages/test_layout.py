@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from keepstep.transparent.tensors.storages import layout, memory
+from keepstep.transparent.tensors.storages import layout, readings
 from keepstep.transparent.tensors.storages.layout import OptimizerValues, StorageLayout
 
 
@@ -62,8 +62,8 @@ def check_samples(devices):
         tensors = [torch.tensor(list(data), dtype=torch.uint8).to(rng.choice(devices)) for data in contents]
         samples = [data[:: len(data) // 24 | 1] if len(data) > 64 else data for data in contents]
         for blocks in (tensors, [tensor.untyped_storage() for tensor in tensors]):
-            assert memory.sample(blocks).values == samples
-            assert list(map(bytes, memory.read(blocks).values)) == contents
+            assert readings.sample(blocks).values == samples
+            assert list(map(bytes, readings.read(blocks).values)) == contents
 
 
 def test_samples_are_evenly_spaced_bytes():
@@ -72,11 +72,11 @@ def test_samples_are_evenly_spaced_bytes():
 
 def test_selection_follows_memory_that_moves_or_is_freed():
     moved, freed = torch.zeros(2, dtype=torch.uint8), torch.zeros(2, dtype=torch.uint8)
-    selection = memory.Selection([moved, freed], sampled=True)
-    assert selection.read_host() == [b"\0\0", b"\0\0"]
+    selection = readings.Selection([moved, freed], sampled=True)
+    assert readings.Reading(selection).values == [b"\0\0", b"\0\0"]
     moved.share_memory_().fill_(7)
     freed.untyped_storage().resize_(0)
-    assert selection.read_host() == [b"\7\7", b""]
+    assert readings.Reading(selection).values == [b"\7\7", b""]
 
 
 def test_dispatch_mode_does_not_see_the_gather():
@@ -86,4 +86,4 @@ def test_dispatch_mode_does_not_see_the_gather():
 
     tensor = torch.ones(3, dtype=torch.uint8)
     with Rejecting(), torch.device("meta"):
-        assert memory.sample([tensor]).values == [b"\1\1\1"]
+        assert readings.sample([tensor]).values == [b"\1\1\1"]
