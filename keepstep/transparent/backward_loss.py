@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.patching.pytorch import torch_patches
 from keepstep.transparent import step_values
+from keepstep.transparent.deferred import until_backward
 from keepstep.worker.process.cuda_graphs import is_capturing
 from keepstep.worker.process.uncompiled import never_compile
 
@@ -128,6 +129,7 @@ def install() -> None:
             and torch._C._current_graph_task_id() < 0  # activation checkpointing nests passes
         ):
             passes.count()
+            until_backward.run()
             if sys._getframe(1).f_code.co_name == "backward":  # `torch.autograd.grad` calls it too
                 for root in outputs:
                     recorder.add(root)

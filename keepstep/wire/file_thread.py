@@ -73,8 +73,12 @@ class FileThread:
         thread.join(WAIT_S)
         return True
 
-    def run(self, function: Callable[[], object], size_bytes: int = 0) -> bool:
-        """Call `function`, which holds `size_bytes` of data. Return False if it is dropped from a full queue."""
+    def run(self, function: Callable[[], object], size_bytes: int = 0, *, waits: bool = True) -> bool:
+        """Call `function`, which holds `size_bytes` of data. Return False if it is dropped from a full queue.
+
+        Args:
+            waits: False if a kill may lose the call, so that it is only queued.
+        """
         thread = self._thread
         if thread is None:
             function()
@@ -84,7 +88,7 @@ class FileThread:
         elif self._backlog_bytes >= MAX_BACKLOG_BYTES:
             return False
         call = self._put(function, size_bytes)
-        if self._caller_waits and not self._is_behind and threading.get_ident() != thread.ident:
+        if waits and self._caller_waits and not self._is_behind and threading.get_ident() != thread.ident:
             self._is_behind = not call.unfinished.acquire(timeout=self._wait_s())
         return True
 

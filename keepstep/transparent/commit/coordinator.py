@@ -40,6 +40,7 @@ from keepstep.transparent.commit.reporting import StepReporter
 from keepstep.transparent.commit.self_checks import CommitChecks
 from keepstep.transparent.commit.snapshots import RankSnapshots
 from keepstep.transparent.commit.verification import RecoveryVerifier
+from keepstep.transparent.deferred import until_backward
 from keepstep.transparent.device_wait import CaptureAbandoned, DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.external import takeovers
@@ -182,6 +183,7 @@ class CommitCoordinator:
 
     def _end_segment(self) -> None:
         session = self._session
+        until_backward.run()
         self._faults.check_device()
         self._faults.end_block()
         backward_loss.recorder.end_step(waits_for_gpu=self._takes_snapshots)

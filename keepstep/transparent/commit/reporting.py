@@ -44,7 +44,8 @@ class StepReporter:
         assert session.rank is not None
         if (loss := backward_loss.recorder.read()) is not None:
             self._writer.waiting[BACKWARD_LOSS_KEY] = loss
-        self._writer.flush(session.rank, session.segment.step - 1, session.generation_number)
+        # The step is committed already, so waiting for the storage would not make its line safe from a kill.
+        self._writer.flush(session.rank, session.segment.step - 1, session.generation_number, waits=False)
         self._nan_watch.start(session.segment.step)
         self._nan_watch.collect()
 

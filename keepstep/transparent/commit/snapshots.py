@@ -13,6 +13,7 @@ from keepstep.transparent.census.service import Census
 from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.commit.self_checks import CommitChecks
 from keepstep.transparent.commit.verification import RecoveryVerifier
+from keepstep.transparent.deferred import until_backward
 from keepstep.transparent.device_wait import DeviceWait
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
@@ -101,6 +102,7 @@ class RankSnapshots:
         self._backoff = CaptureBackoff(session)
         self._routes = RouteTracker(script.collectives, inputs, keeps_first_heaps=session.checkpoints.enabled)
         self._is_in_setup = False  # all commit points so far were empty updates
+        self._has_committed = False
 
     def skip_if_backing_off(self) -> bool:
         """Return True if this commit point has no capture. Otherwise, call `capture`."""
@@ -176,7 +178,12 @@ class RankSnapshots:
     def committed(self, record: CommitRecord | None, *, was_captured: bool) -> None:
         """Report whether the step that has passed its barrier is protected, and offer it to drills and checkpoints."""
         self._store.mark_committed()
-        self._inputs.committed()
+        # A round of the inputs' thread competes for the GIL. Only the first is urgent: it publishes their record.
+        if self._has_committed:
+            until_backward.add(self._inputs.committed)
+        else:
+            self._inputs.committed()
+        self._has_committed = True
         self._checks.check_record(is_backing_off=self._backoff.is_active)
         if was_captured:
             self._checks.check_copies(is_backing_off=self._backoff.is_active)

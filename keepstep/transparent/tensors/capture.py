@@ -144,7 +144,7 @@ class Capturer:
                     self.stepping,
                     self._slot_of,
                     logged,
-                    is_any_reached=slots.has_reached(served_state.gradients.storages),
+                    is_any_reached=slots.has_reached(served_state.gradients.storage_keys),
                 )
                 for index, region in () if division is None else division.in_snapshot.items():
                     slots.reach(region.storage, region.tensor, slot_of_region(index))
@@ -153,7 +153,7 @@ class Capturer:
                 review = served_state.retention.start_review(layout, samples)
                 in_log = (
                     served_state.gradients.whole_storages(logged, min_bytes=_MIN_LOGGED_BYTES)
-                    if logged and peers.is_alone and slots.has_reached(served_state.gradients.storages)
+                    if logged and peers.is_alone and slots.has_reached(served_state.gradients.storage_keys)
                     else ()
                 )
                 readings.fetch([samples, gradient_samples, *review, *slots.start_reading(in_log)])

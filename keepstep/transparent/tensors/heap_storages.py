@@ -91,7 +91,8 @@ class HeapStorages:
         if not size_bytes or device_type == "meta":
             return ("empty", size_bytes, device_type)
         # A gradient needs a slot, so that it can be attached to the restored storage.
-        if size_bytes <= SMALL_BYTES and device_type == "cpu" and key not in self._served.gradients.storages:
+        is_gradient = storage._cdata in self._served.gradients.storage_keys
+        if size_bytes <= SMALL_BYTES and device_type == "cpu" and not is_gradient:
             return ("bytes", host_memory(storage.data_ptr(), size_bytes).tobytes())
         if restore is not None or not self._capturer.active:
             entry = slots.find(storage)
@@ -101,21 +102,24 @@ class HeapStorages:
     def describe_all(self, storages: list[UntypedStorage], viewers: list[list[Tensor]]) -> list[Hashable]:
         """Return the result of `describe` for each storage and the tensors at its position in `viewers`."""
         keys = list(map(id, storages))
-        found = self._describe_usual(storages, viewers) if self._are_usual(keys) else {}
+        found = self._describe_usual(storages, viewers) if self._are_usual(storages, keys) else {}
         if len(found) == len(keys):
             return list(map(found.__getitem__, keys))
         rows = zip(keys, storages, viewers, strict=True)
         return [found.get(key) or self.describe(storage, *tensors) for key, storage, tensors in rows]
 
-    def _are_usual(self, keys: list[int]) -> bool:
+    def _are_usual(self, storages: list[UntypedStorage], keys: list[int]) -> bool:
         """Return whether these are many storages of a capture, and none is an optimizer's, a gradient's or scratch."""
         layout = self._capturer.layout
         if len(keys) < _MIN_BULK_STORAGES or layout is None:
             return False
         if self._restore.current is not None or not self._capturer.active:
             return False
-        special = (layout.by_storage, self._scratch, self._served.gradients.storages)
-        return all(table.keys().isdisjoint(keys) for table in special)
+        return (
+            layout.by_storage.keys().isdisjoint(keys)
+            and self._scratch.keys().isdisjoint(keys)
+            and self._served.gradients.storage_keys.isdisjoint(column(storages, "_cdata"))
+        )
 
     def _describe_usual(
         self, storages: list[UntypedStorage], viewers: list[list[Tensor]]

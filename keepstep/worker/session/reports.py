@@ -57,18 +57,22 @@ class ReportWriter:
                 )
         self.waiting.update(values)
 
-    def flush(self, rank: int, step: int, generation: int) -> None:
+    def flush(self, rank: int, step: int, generation: int, *, waits: bool = True) -> None:
         """Write the current step's line, with its time and the values in `waiting`, if any."""
         numbers = {name: float(value) for name, value in self.waiting.items()}
         self.waiting = {}
-        self.write(rank, {"step": step, "generation": generation, **numbers})
+        self.write(rank, {"step": step, "generation": generation, **numbers}, waits=waits)
 
     def drop(self) -> None:
         """Discard the values of an aborted step."""
         self.waiting = {}
 
-    def write(self, rank: int, line: dict[str, Any]) -> None:
-        """Append one line for `rank`. On a write error, drop the line and warn once instead of raising."""
+    def write(self, rank: int, line: dict[str, Any], *, waits: bool = True) -> None:
+        """Append one line for `rank`. On a write error, drop the line and warn once instead of raising.
+
+        Args:
+            waits: See `FileThread.run`.
+        """
         stamped = {**line, "worker": self._worker, "time_s": time.time()}
         data = (json.dumps(stamped) + "\n").encode()
         if self._world_size is None:
@@ -80,7 +84,7 @@ class ReportWriter:
                 f"keepstep: {self._dropped_lines} reports of rank {rank} are lost: {output.TOO_SLOW}\n"
             )
             self._dropped_lines = 0
-        if not output.log_thread.run(partial(self._append_or_warn, rank, data), len(data)):
+        if not output.log_thread.run(partial(self._append_or_warn, rank, data), len(data), waits=waits):
             self._dropped_lines += 1
 
     def _append_or_warn(self, rank: int, data: bytes) -> None:

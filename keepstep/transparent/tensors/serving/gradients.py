@@ -248,7 +248,7 @@ class Gradients:
         self.needed: set[str] = set()
         self.carried: set[str] = set()
         self._misused: list[str] = []
-        self.storages: dict[int, UntypedStorage] = {}  # during a capture
+        self.storage_keys: set[int] = set()  # during a capture, the `_cdata` of their storages
         self._lock = lock
         self._on_copied = on_copied
         self._kept: dict[str, _Gradient] = {}
@@ -260,6 +260,7 @@ class Gradients:
         self._sparse: dict[str, tuple[int, int]] = {}  # the id and version of each, at the commit point
         self._watched: dict[int, _Gradient] = {}  # by the tensor's id
         self._unrecorded: _UnusedGradients | None = None  # not yet in `_kept` and `_watched`
+        self._dead_references: list[weakref.ref[Tensor]] = []  # of the previous step, during an update
         _owners.add(self)
 
     # ---- at a commit point ----------------------------------------------------------------------
@@ -279,10 +280,11 @@ class Gradients:
             parts = [part for part in dense if part is not None]
         self._current = found
         self._dense_parts = parts
-        storages = list(map(Tensor.untyped_storage, parts))
-        self.storages = dict(zip(map(id, storages), storages, strict=True))
-        if not all(map(UntypedStorage.nbytes, storages)):
-            # A view of a freed storage keeps its size, and its address is then only its offset.
+        # A Python object for each storage would survive until the next step, and bring on garbage collections.
+        self.storage_keys = set(map(torch._C._storage_address, parts))  # type: ignore[attr-defined]
+        # A view of a freed storage keeps its size, and its address is then only its offset.
+        offsets_bytes = map(operator.mul, map(Tensor.storage_offset, parts), column(parts, "itemsize"))
+        if any(map(operator.eq, map(Tensor.data_ptr, parts), offsets_bytes)):
             parts = [part if part.untyped_storage().nbytes() else part.new_empty(0) for part in parts]
         self._selection = readings.Selection(parts, sampled=True)
 
@@ -362,7 +364,7 @@ class Gradients:
         Args:
             slot_of: Returns the slot of a tensor's storage, if the heap has reached it or the flag is set.
             mirrored: The ids of the parameters whose gradients are in the rank's mirror, if it has one.
-            is_any_reached: Whether the heap has reached one of `storages`.
+            is_any_reached: Whether the heap has reached one of `storage_keys`.
 
         Returns:
             The descriptions, and the dtypes of the gradients that are in neither the snapshot nor the mirror.
@@ -421,13 +423,15 @@ class Gradients:
         self._current = _GradientColumns.of({})
         self._dense_parts = []
         self._selection = None
-        self.storages = {}
+        self.storage_keys = set()
 
     def release(self) -> None:
         self._stop_watching()
         self._parameters = {}
         self._kept = {}
-        self._unrecorded = None
+        # Freeing these now and creating the next ones after the update would look to the collector like growth.
+        unrecorded, self._unrecorded = self._unrecorded, None
+        self._dead_references = [] if unrecorded is None else unrecorded.references
 
     def retain(
         self, parameters: Mapping[str, Tensor], stepped: Collection[int], missing: Collection[str] = ()
@@ -440,6 +444,7 @@ class Gradients:
         found = _GradientColumns.of(parameters)
         before, self._sparse = self._sparse, {}
         if not (before or missing or self.needed or self._in_snapshot) and self._watch_all(found, stepped):
+            self._dead_references = []
             return
         small = _are_small(local_tensor(gradient) for gradient in found.gradients if not gradient.is_sparse)
         records: list[_Gradient] = []

@@ -12,7 +12,7 @@ import operator
 import weakref
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable, Set
 from dataclasses import dataclass, field
 from itertools import accumulate, chain, filterfalse, repeat
 from typing import cast
@@ -155,9 +155,9 @@ class Slots:
         entry = self._entries.get(id(storage))
         return entry if entry in self._reached else None
 
-    def has_reached(self, storages: Iterable[int]) -> bool:
-        """Return whether this capture has reached any of the storages with these ids."""
-        return not self._reached.keys().isdisjoint(map(self._entries.get, storages))
+    def has_reached(self, keys: Set[int]) -> bool:
+        """Return whether this capture has reached any of the storages with these values of `_cdata`."""
+        return not keys.isdisjoint(column(self._reached.values(), "_cdata"))
 
     def reach(
         self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None, aliases: Iterable[Tensor] = ()

@@ -8,6 +8,7 @@ from keepstep.core.checkpoints.barrier import end_of_protection
 from keepstep.core.types import BACKWARD_LOSS_KEY
 from keepstep.core.worker.commit import RankCondition
 from keepstep.transparent.commit.coordinator import ENDED_EARLY, MISALIGNED
+from keepstep.transparent.deferred import until_backward
 from keepstep.wire.memory.shared_memory import Phase
 
 # Each entry has a call, a call that must follow it, and the reason. All other orders are free.
@@ -32,7 +33,6 @@ ORDERS = [
     ("collectives.barrier", "update", "no rank may be ahead of the committed step"),
     ("collectives.barrier", "collectives.commit", "a replacement needs the logged collectives"),
     ("collectives.barrier", "store.mark_committed", "a replacement needs the previous record"),
-    ("collectives.barrier", "inputs.committed", "inputs are watched from a committed step on"),
     ("collectives.barrier", "drills.committed", "a drill restores only a committed record"),
     ("collectives.barrier", "saver.committed", "a checkpoint holds only a committed record"),
     # The update's writes are told apart from the script's, and its result is what gets copied.
@@ -64,6 +64,22 @@ def test_each_commit_point_keeps_the_order(rank, earlier, later):
     rank.assert_before(earlier, later)
 
 
+def test_first_commit_starts_the_watch_of_the_inputs(rank):
+    rank.step()
+    rank.assert_before("collectives.barrier", "inputs.committed")
+
+
+@pytest.mark.parametrize("has_backward", [False, True])
+def test_later_rounds_of_the_inputs_wait_for_a_backward_pass_or_the_next_step(rank, has_backward):
+    rank.step(2)
+    assert rank.count("inputs.committed") == 1
+    if has_backward:
+        until_backward.run()
+        assert rank.count("inputs.committed") == 2
+    rank.step()
+    assert rank.count("inputs.committed") == 2
+
+
 def test_healthy_rank_keeps_its_protection(rank):
     rank.step(2)
     assert not any(map(rank.count, RELEASES))
@@ -78,7 +94,7 @@ def test_healthy_step_asks_nothing_of_the_store_or_the_controller(rank):
 
 def test_step_is_reported_with_its_loss(rank):
     rank.step(3)
-    rank.parts.writer.flush.assert_called_with(1, 2, 0)
+    rank.parts.writer.flush.assert_called_with(1, 2, 0, waits=False)
     assert rank.parts.writer.waiting == {BACKWARD_LOSS_KEY: 0.5}
     assert rank.session.segment.step == 3
 
